@@ -575,7 +575,7 @@ test('pages explain an unreachable device, a blocked move and a dead hub', async
   await small.berth(`emulator place ${DPS} ${meter(1)} ${HUBS.prod}`);
   await page.goto(`${home}migrations/1`);
   await sees(page, '0 of 1 sampled device connected');
-  assert.doesNotMatch(await page.locator('main').innerText(), /Time left/);
+  assert.doesNotMatch(await page.locator('main').innerText(), /Time left|berth migrate/);
   await audit(page, 'blocked-move');
   await page.goto(home);
   const listed = page.getByRole('region', { name: 'Migration list' });
@@ -591,6 +591,20 @@ test('pages explain an unreachable device, a blocked move and a dead hub', async
   await audit(page, 'dead-hub');
   await click(page, `Open ${HUBS.test}`);
   await sees(page, 'Hub in stamp');
+});
+
+test('a refused credential leads to the doctor, and its error comes second', async (t) => {
+  const small = new Cluster();
+  t.after(() => small.stop());
+  await small.startFleet({ nodes: 1, devices: 1 });
+  await small.berth(`emulator fail-next hub 401 --host ${HUBS.test} --count 9999`);
+  await small.berth(`reconcile device ${meter(1)}`).catch(() => {});
+  const page = await open(t, '', `http://${small.address(0)}/console/device?id=${meter(1)}`);
+  await sees(page, 'berth doctor');
+  const banner = await page.locator('.notice').innerText();
+  assert.match(banner, /whether the device is connected\.\n.*401/);
+  assert.doesNotMatch(banner, /portal/);
+  await audit(page, 'refused-credential');
 });
 
 test('a name leads to its page, in the search and in a path', async (t) => {
@@ -707,7 +721,23 @@ test('a wave below its threshold offers the release, and no estimate', async (t)
 test('a stalled move names the choices, and no time left', async (t) => {
   const page = await open(t, '', `http://${stalling.address(0)}/console/migration?id=1`);
   await page.locator('main').getByText('Stalled').waitFor({ timeout: STALL_MS + WAIT_MS });
-  await sees(page, '--disconnect');
-  assert.doesNotMatch(await page.locator('main').innerText(), /Time left/);
+  await sees(page, '“Set nudge” with a disconnect');
+  assert.match(await page.locator('.notice li').first().innerText(), /^meter-\d+ and others: the device has not registered again[^;]*\.\n/);
+  assert.doesNotMatch(await page.locator('main').innerText(), /Time left|berth migrate/);
+  assert.match(await page.locator('.chart .scale').innerText(), /^20 members\s+0$/);
   await audit(page, 'stalled-move');
+
+  await click(page, 'The list of members');
+  await sees(page, 'Why members are waiting');
+  const lines = await page.locator('tbody a').evaluateAll((links) =>
+    links.map((link) => Math.round(link.getBoundingClientRect().height / parseFloat(getComputedStyle(link).lineHeight))));
+  assert.deepEqual(new Set(lines), new Set([1]), 'no device ID wraps');
+  await audit(page, 'stalled-members');
+
+  for (const list of ['./', 'migrations']) {
+    await page.goto(new URL(list, page.url()).href);
+    await waitFor(page.getByRole('region', { name: 'Migration list' }).getByText('Stalled'));
+  }
+  await audit(page, 'stalled-list');
+  assert.equal(stalling.read('n1.log').match(/migration stalled/g)?.length, 1);
 });

@@ -39,11 +39,56 @@ impl MigrationTest {
         self.bed.run(Command::Behave { device: DEVICE.to_owned(), behaviour }).await;
     }
 
+    /// Returns the status once the member's reason contains `text`.
+    async fn status_with_reason(&mut self, text: &str) -> String {
+        self.wait_for_reason(text).await;
+        self.bed.berth("migrate status 1").await
+    }
+
     async fn wait_for_retry(&self, hub: usize) {
         tokio::time::timeout(RETRY_WITHIN, self.wait_for_connected(hub, 1))
             .await
             .expect("the nudge was not retried");
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn silent_device_does_not_block_a_move() {
+    let mut test = MigrationTest::with_one_device().await;
+    test.set_behaviour(Behaviour::Silent).await;
+    test.start_handover(spec()).await;
+    let status = test.status_with_reason("the device did not answer in time").await;
+    assert!(!status.contains("blocked") && !status.contains("unavailable"), "{status}");
+    test.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn slow_device_does_not_block_a_rollback() {
+    let mut test = MigrationTest::after_handover().await;
+    test.set_behaviour(Behaviour::Slow { ms: 8_000 }).await;
+    test.roll_back(true).await;
+    let status = test.status_with_reason("the device did not answer in time").await;
+    assert!(!status.contains("blocked") && !status.contains("unavailable"), "{status}");
+    test.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn failing_method_blocks_a_move() {
+    let mut test = MigrationTest::with_one_device().await;
+    test.set_behaviour(Behaviour::Fails { status: 501 }).await;
+    test.start_handover(spec()).await;
+    let status = test.status_with_reason("status 501").await;
+    assert!(status.starts_with("blocked"), "{status}");
+    test.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn nudge_that_a_hub_fails_names_the_hub() {
+    let mut test = MigrationTest::with_one_device().await;
+    test.bed.run(fail("hub.method", 500, None, 99)).await;
+    test.start_handover(spec()).await;
+    test.wait_for_reason(&format!("{} is unavailable", HUBS[0])).await;
+    test.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

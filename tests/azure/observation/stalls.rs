@@ -12,6 +12,17 @@ impl TestBed {
         self.json("migrate status 1").await["standstill"].take()
     }
 
+    async fn assert_lists_mark_a_stall(&self, is_stalled: bool) {
+        let is_listed = || async { (self.json("status").await["migrations"][0]["id"] == 1).then_some(()) };
+        berth_tests::process::eventually(is_listed).await.unwrap();
+        for line in ["status", "migrate list"] {
+            let table = self.berth(line).await;
+            assert_eq!(table.contains("(stalled)"), is_stalled, "{table}");
+            let json = self.berth(&format!("{line} --json")).await;
+            assert_eq!(json.contains(r#""stalled": true"#), is_stalled, "{json}");
+        }
+    }
+
     async fn arrive_as(&self, id: &str, count: u64) {
         self.place_all(&[id.to_owned()], B).await;
         self.within(5, async || self.json("migrate status 1").await["progress"]["confirmed"] == count).await;
@@ -38,6 +49,7 @@ async fn move_stalls_five_minutes_after_its_last_arrival_and_then_recovers() {
     assert_eq!(bed.standstill().await, Value::Null);
 
     bed.pass_minutes(2, 20).await;
+    bed.assert_lists_mark_a_stall(true).await;
     let status = bed.berth("migrate status 1").await;
     for part in
         ["last arrival   6 min", "Stalled: ", "for 2 members", "--disconnect 60s", "migrate rollback 1"]
@@ -46,6 +58,57 @@ async fn move_stalls_five_minutes_after_its_last_arrival_and_then_recovers() {
     }
     bed.arrive_as(&devices[1], 2).await;
     assert_eq!(bed.standstill().await, Value::Null);
+    bed.assert_lists_mark_a_stall(false).await;
+    bed.stop().await;
+}
+
+#[tokio::test]
+async fn stalled_rollback_is_marked_and_its_advice_lists_the_waiting_member() {
+    let bed = TestBed::with_individuals(3).await;
+    bed.berth(&format!("migrate create --from {A} --to {B} --automatic")).await;
+    bed.await_instructed(3).await;
+    bed.arrive_as(ID, 1).await;
+    bed.berth("migrate rollback 1").await;
+    bed.pass_minutes(7, 20).await;
+    bed.assert_lists_mark_a_stall(true).await;
+    let standstill = bed.standstill().await;
+    let advice = standstill["choices"][0].as_str().unwrap();
+    let line = advice.strip_prefix("`berth ").unwrap().split(" --endpoints").next().unwrap();
+    let members = bed.berth(line).await;
+    let rows = Vec::from_iter(members.lines().filter(|row| row.starts_with(" unit-")));
+    assert!(rows.len() == 1 && rows[0].contains(ID), "{line}: {members}");
+    bed.stop().await;
+}
+
+/// Asserts that the output advises commands, and that each has the connection flag once.
+fn assert_flags_once(output: &str) {
+    let commands = Vec::from_iter(output.split('`').filter(|part| part.starts_with("berth ")));
+    assert!(!commands.is_empty(), "{output}");
+    for command in commands {
+        assert_eq!(command.matches("--endpoints").count(), 1, "{command}");
+    }
+}
+
+#[tokio::test]
+async fn json_of_a_waiting_move_has_the_connection_flags_once() {
+    let bed = TestBed::with_individuals(6).await;
+    bed.start_two_waves().await;
+    let status = bed.json("migrate status 1").await;
+    assert_flags_once(&status["waiting"].to_string());
+    assert_flags_once(&status["standstill"].to_string());
+    assert_flags_once(&bed.json(&format!("reconcile device {ID}")).await["diagnosis"].to_string());
+    bed.stop().await;
+}
+
+#[tokio::test]
+async fn json_of_a_blocker_has_the_connection_flags_once() {
+    let bed = TestBed::with_individuals(2).await;
+    bed.set_identities(&[ID.to_owned()], berth_azure::hub::DeviceStatus::Disabled).await;
+    bed.berth(&format!("migrate create --from {A} --to {B} --automatic")).await;
+    bed.within(2, async || bed.json("migrate status 1").await["blocker"].is_object()).await;
+    for line in ["migrate status 1", "migrate list"] {
+        assert_flags_once(&bed.json(line).await["blocker"].to_string());
+    }
     bed.stop().await;
 }
 
@@ -74,6 +137,7 @@ async fn wave_below_its_threshold_offers_the_release() {
     bed.start_two_waves().await;
     let standstill = bed.standstill().await;
     assert!(standstill["choices"].to_string().contains("berth migrate release 1"), "{standstill}");
+    assert!(standstill["choices"].to_string().contains("members 1 --phase instructed --end"), "{standstill}");
     bed.stop().await;
 }
 

@@ -39,6 +39,22 @@ async fn pages_set_only_the_scope_and_the_registration_id() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn sweep_counts_the_changed_hubs_apart_from_the_scopes() {
+    for filter in [String::new(), format!("--scope {SCOPE}")] {
+        let bed = imported(FEW).await;
+        let file = bed.dir.path().join("stale.csv");
+        std::fs::write(&file, format!("device_id,hub\nd-{FEW:06},{}\n", HUBS[1])).unwrap();
+        seed(&bed, FEW, 1).await;
+        bed.berth(&format!("import {}", file.display())).await;
+        let output = bed.berth(&format!("reconcile sweep --watch {filter}")).await;
+        let expected = format!("{} mappings updated to match Azure (1 with another hub)", FEW + 1);
+        assert!(output.contains(&expected), "{output}");
+        assert!(bed.berth("reconcile sweep --status --json").await.contains(r#""hubs_changed": 1,"#));
+        bed.stop().await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn plain_sweep_asks_dps_and_gives_an_unused_enrollment_no_scope() {
     let bed = imported(FEW).await;
     delete_first_registration(&bed).await;
