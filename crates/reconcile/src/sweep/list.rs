@@ -213,15 +213,13 @@ impl SweepRun {
                     && mapping.scope == Some(scope.no)
                     && let Some(drift) = judge_retired_in_group(topology, mapping, &group.policy, recorded)
                 {
-                    self.count(
-                        &self.term.drifts.update(
-                            device,
-                            DriftAspect::EnrolledHub,
-                            Some(drift),
-                            Some(scope.no),
-                        ),
-                        true,
+                    let listed = self.term.drifts.update(
+                        device,
+                        DriftAspect::EnrolledHub,
+                        Some(drift),
+                        Some(scope.no),
                     );
+                    self.count(device, None, &listed);
                 }
                 let suspect = compare_registration(
                     topology,
