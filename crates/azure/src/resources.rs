@@ -65,13 +65,13 @@ pub struct DpsProperties {
     pub service_operations_host_name: Option<HostName>,
     pub iot_hubs: Option<Vec<LinkedHub>>,
     pub allocation_policy: Option<String>,
-    device_registry_namespaces: Vec<IgnoredAny>,
+    device_registry_namespaces: Option<Vec<IgnoredAny>>,
 }
 
 impl DpsProperties {
     /// Returns true if a Device Registry namespace can link further hubs, which [`Self::iot_hubs`] omits.
     pub fn is_in_namespace(&self) -> bool {
-        !self.device_registry_namespaces.is_empty()
+        self.device_registry_namespaces.as_ref().is_some_and(|namespaces| !namespaces.is_empty())
     }
 }
 
