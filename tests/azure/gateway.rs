@@ -32,7 +32,7 @@ use http::{HeaderMap, Method};
 
 use crate::KEY;
 use crate::scenarios::hub_reads::HubReads as _;
-use crate::test_bed::{DPS, HUBS, TestBed, ids};
+use crate::test_bed::{DPS, HUBS, TestBed, emulator, ids};
 
 /// The gateway's host name.
 const HOST: &str = "gateway.example";
@@ -101,7 +101,7 @@ impl GatewayTest {
     }
 
     async fn with_settings(edit: impl FnOnce(&mut Settings)) -> Self {
-        let bed = TestBed::real_time("", 1).await;
+        let bed = TestBed::real_time(emulator(), 1).await;
         bed.run(Command::Throttle { enabled: false, factor: 1.0 }).await;
         let mut settings = settings(&bed);
         edit(&mut settings);

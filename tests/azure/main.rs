@@ -31,6 +31,7 @@ use berth_azure::{Endpoints, KeySource, System};
 use berth_emulator::{
     Behaviour, Command, Config, Emulator, FailNext, RunningEmulator, SystemRandomness, WallClock,
 };
+use berth_tests::emulator::KEY;
 use futures_util::future::BoxFuture;
 use scenarios::{Controls, Presence, ScenarioTarget};
 use serde_json::Value;
@@ -38,8 +39,7 @@ use tempfile::TempDir;
 
 const DPS: &str = "dps-a.azure-devices-provisioning.net";
 const HUBS: [&str; 2] = ["hub-a.azure-devices.net", "hub-b.azure-devices.net"];
-/// Bytes 0 to 31, as in documented test vectors, and bytes 31 to 0.
-const KEY: &str = "AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8=";
+/// Bytes 31 to 0.
 const OTHER_KEY: &str = "Hx4dHBsaGRgXFhUUExIREA8ODQwLCgkIBwYFBAMCAQA=";
 /// Emulator configuration, shared with the SDK tests.
 const CONFIG: &str = include_str!("../sdk/emulator.toml");

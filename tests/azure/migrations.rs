@@ -31,10 +31,11 @@ use berth_azure::id::{HostName, RegistrationId};
 use berth_client::v1;
 use berth_emulator::{Clock as _, Command};
 use berth_proto::v1::migration_service_client::MigrationServiceClient;
+use berth_tests::emulator::EmulatorBuilder;
 use berth_tests::process::eventually;
 use tonic::transport::Channel;
 
-use crate::test_bed::{DPS, HUBS, SCOPE, SILENT_DPS, TestBed, fail, ids};
+use crate::test_bed::{DPS, HUBS, SCOPE, SILENT_DPS, TestBed, emulator, fail, ids};
 
 const DEVICES: u32 = 60;
 
@@ -47,11 +48,11 @@ pub(super) struct MigrationTest {
 impl MigrationTest {
     /// Starts with [`DEVICES`] devices on the first hub, in both the directory and Azure.
     async fn start() -> Self {
-        Self::with_fleet("").await
+        Self::with_emulator(emulator()).await
     }
 
-    async fn with_fleet(fleet: &str) -> Self {
-        let bed = TestBed::start(fleet).await;
+    async fn with_emulator(emulator: EmulatorBuilder) -> Self {
+        let bed = TestBed::start(emulator).await;
         bed.seed_and_assign("unit-", HUBS[0], DEVICES).await;
         // Make later writes newer than the seeded registrations.
         bed.clock.advance(Duration::from_secs(300));

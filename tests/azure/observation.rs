@@ -46,8 +46,9 @@ use berth_azure::{DeviceKey, IfMatch, SharedKey, dps};
 use berth_core::Status;
 use berth_emulator::{Assignment, Clock, Command};
 use berth_proto::v1;
+use berth_tests::emulator::Devices;
 
-use crate::test_bed::{DPS, HUBS, SCOPE, TestBed, device, fail, ids, make_queries_realistic};
+use crate::test_bed::{DPS, HUBS, SCOPE, TestBed, device, fail, ids, realistic_emulator};
 
 const A: &str = HUBS[0];
 const B: &str = HUBS[1];
@@ -70,13 +71,13 @@ fn printed_commands(text: &str) -> Vec<&str> {
 }
 
 impl TestBed {
-    async fn realistic(fleet: &str) -> Self {
-        Self::configured_in_real_time(fleet, 1, make_queries_realistic).await
+    async fn realistic() -> Self {
+        Self::real_time(realistic_emulator(), 1).await
     }
 
     /// Starts with sleeping devices on the first hub, and loads them.
     async fn with_individuals(count: u32) -> Self {
-        let bed = Self::realistic("").await;
+        let bed = Self::realistic().await;
         bed.seed("unit-", A, count).await;
         bed.finish_sweep().await;
         bed
@@ -84,11 +85,8 @@ impl TestBed {
 
     /// Starts with a group of connected devices on the first hub. The directory is empty.
     async fn with_unknown_group(count: u32) -> Self {
-        let fleet = format!(
-            "[throttle]\nenabled = false\n[[fleets]]\nid_scope = \"{SCOPE}\"\ndevices = {count}\nprefix = \"unit-\"\n\
-             enrollment_group = \"meters\"\n[fleets.back_off]\nstart_spread_ms = 1\n"
-        );
-        let bed = Self::realistic(&fleet).await;
+        let fleet = Devices::new("unit-", count).group("meters");
+        let bed = Self::real_time(realistic_emulator().without_quotas().devices(fleet), 1).await;
         bed.within(10, async || bed.run(Command::Status).await["hubs"][0]["connected"] == count).await;
         bed.set_throttles(true).await;
         bed.point_at(A).await;

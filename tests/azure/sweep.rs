@@ -12,21 +12,14 @@ use berth_azure::id::{HostName, RegistrationId};
 use berth_client::v1;
 use berth_client::v1::{DriftClass, SweepState};
 use berth_emulator::{Clock, Command};
+use berth_tests::emulator::Devices;
 
-use crate::test_bed::{DPS, HUBS, SCOPE, SWEEP_TIMEOUT, TestBed, device, fail, ids};
+use crate::test_bed::{DPS, HUBS, SCOPE, SWEEP_TIMEOUT, TestBed, device, emulator, fail, ids};
 
 /// Number of devices without drift. Set `BERTH_SWEEP_DEVICES=200000` to simulate a large hub.
 const DEVICES: u32 = 5_000;
 /// Number of devices for each kind of drift.
 const PER_KIND: u32 = 7;
-
-/// Emulator configuration for simulated devices in an enrollment group.
-fn fleet() -> String {
-    format!(
-        "[[fleets]]\nid_scope = \"{SCOPE}\"\ndevices = {PER_KIND}\nprefix = \"grouped-\"\nenrollment_group = \"fleet\"\n\
-         [fleets.back_off]\nstart_spread_ms = 1\n"
-    )
-}
 
 impl TestBed {
     /// Moves devices in Azure without updating the directory.
@@ -137,7 +130,7 @@ async fn wait_for_group(bed: &TestBed) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn sweep_finds_exactly_the_injected_drift() {
     let devices = std::env::var("BERTH_SWEEP_DEVICES").map_or(DEVICES, |count| count.parse().unwrap());
-    let bed = TestBed::start(&fleet()).await;
+    let bed = TestBed::start(emulator().devices(Devices::new("grouped-", PER_KIND).group("fleet"))).await;
     bed.run(throttling(false)).await;
     wait_for_group(&bed).await;
     bed.seed_and_assign("fine-a-", HUBS[0], devices / 2).await;
@@ -196,7 +189,7 @@ async fn sweep_finds_exactly_the_injected_drift() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn sweep_retries_azure_failures_and_reports_gaps() {
-    let bed = TestBed::start("").await;
+    let bed = TestBed::start(emulator()).await;
     bed.seed_and_assign("d-", HUBS[0], 50).await;
     let before = bed.client.status(v1::StatusRequest {}).await.unwrap().header.unwrap().revision;
 
@@ -236,7 +229,7 @@ async fn sweep_retries_azure_failures_and_reports_gaps() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn enforce_rule_updates_enrollments() {
-    let bed = TestBed::start("").await;
+    let bed = TestBed::start(emulator()).await;
     let [a, b, ..] = HUBS;
     bed.seed_and_assign("d-", a, PER_KIND).await;
     bed.clock.advance(Duration::from_secs(300));

@@ -19,6 +19,7 @@ use berth_emulator::{Clock as _, Command, Config, Emulator, FailNext, RunningEmu
 use berth_reconcile::AzureAuthority;
 use berth_server::config::{AzureConfig, AzureSettings, Settings};
 use berth_server::run::Dependencies;
+use berth_tests::emulator::{DPS_POLICY, EmulatorBuilder, HUB_POLICY};
 use berth_tests::node::{NodeBuilder, RunningNode, free_address};
 use berth_tests::process::WAIT_TIMEOUT;
 use futures_util::future::join_all;
@@ -45,18 +46,6 @@ pub(super) const HUBS: [&str; 4] = [
 pub(super) const HOOK_SECRET: &str = "a-secret-that-only-dps-knows";
 /// Bearer token for Azure Resource Manager.
 pub(super) const ARM_TOKEN: &str = "owner-token";
-/// A Traffic Manager profile with a TTL of three seconds.
-pub(super) const PROFILE: &str = r#"
-[[profiles]]
-subscription = "sub"
-resource_group = "stamps"
-name = "fleet"
-ttl = 3
-endpoints = [
-    { name = "blue", target = "blue.example.com", weight = 100 },
-    { name = "green", target = "green.example.com", weight = 5, enabled = false },
-]
-"#;
 /// The node rests after this many samples without a change.
 const QUIET_SAMPLES: u32 = 4;
 const QUERY_LAG_MS: u64 = 1_400;
@@ -77,27 +66,18 @@ pub(super) struct TestBed {
     _silent: TcpListener,
 }
 
-fn emulator_config(fleet: &str) -> Config {
-    let policy = format!("primary_key = \"{KEY}\"\n");
-    let mut text = format!("listen_http = \"127.0.0.1:0\"\n[[bearers]]\ntoken = \"{ARM_TOKEN}\"\n{PROFILE}");
-    for hub in HUBS {
-        text += &format!("[[hubs]]\nhost = \"{hub}\"\n[[hubs.policies]]\nname = \"iothubowner\"\n{policy}");
-    }
-    let linked: Vec<String> = HUBS.iter().map(|hub| format!("{{ host = \"{hub}\" }}")).collect();
-    for (scope, host) in [(SCOPE, DPS), (SECOND_SCOPE, SECOND_DPS)] {
-        text += &format!(
-            "[[dps]]\nid_scope = \"{scope}\"\nhost = \"{host}\"\nallocation = \"static\"\nassigning_ms = 0\nhubs = [{}]\n\
-             [[dps.policies]]\nname = \"provisioningserviceowner\"\n{policy}",
-            linked.join(", ")
-        );
-    }
-    Config::from_toml(&(text + fleet)).unwrap()
+/// Describes the emulator of a bed.
+pub(super) fn emulator() -> EmulatorBuilder {
+    EmulatorBuilder::new(&HUBS)
+        .dps(SCOPE, DPS)
+        .dps(SECOND_SCOPE, SECOND_DPS)
+        .bearer(ARM_TOKEN)
+        .traffic_manager()
 }
 
-/// Gives hub queries a lag, and all listings pages of 100 rows.
-pub(super) fn make_queries_realistic(config: &mut Config) {
-    config.switches.query_page_max = 100;
-    config.hubs.iter_mut().for_each(|hub| hub.query_lag_ms = QUERY_LAG_MS);
+/// Like [`emulator`]. Hub queries lag, and listings have pages of 100 rows.
+pub(super) fn realistic_emulator() -> EmulatorBuilder {
+    emulator().page_rows(100).query_lag_ms(QUERY_LAG_MS)
 }
 
 fn topology() -> v1::DesiredTopology {
@@ -124,40 +104,20 @@ fn topology() -> v1::DesiredTopology {
 }
 
 impl TestBed {
-    /// Starts with a clock that skips the node's sleeps. `fleet` is TOML that is appended to the emulator's configuration.
-    pub(super) async fn start(fleet: &str) -> Self {
-        Self::from_config(emulator_config(fleet), None).await
+    /// Starts with a clock that skips the node's sleeps.
+    pub(super) async fn start(emulator: EmulatorBuilder) -> Self {
+        Self::open(emulator, None).await
     }
 
-    /// Starts with a clock that does not, and with the node's quotas multiplied by `factor`. Set the emulator's factor
-    /// in `fleet`.
-    pub(super) async fn real_time(fleet: &str, factor: u32) -> Self {
-        Self::from_config(emulator_config(fleet), Some(factor)).await
+    /// Starts with a clock that does not, and with the node's quotas multiplied by `factor`.
+    pub(super) async fn real_time(emulator: EmulatorBuilder, factor: u32) -> Self {
+        Self::open(emulator, Some(factor)).await
     }
 
-    /// Like [`Self::start`], with changes to the emulator's configuration.
-    pub(super) async fn configured(fleet: &str, edit: impl FnOnce(&mut Config)) -> Self {
-        let mut config = emulator_config(fleet);
-        edit(&mut config);
-        Self::from_config(config, None).await
-    }
-
-    /// Like [`Self::real_time`], with changes to the emulator's configuration.
-    pub(super) async fn configured_in_real_time(
-        fleet: &str,
-        factor: u32,
-        edit: impl FnOnce(&mut Config),
-    ) -> Self {
-        let mut config = emulator_config(fleet);
-        edit(&mut config);
-        Self::from_config(config, Some(factor)).await
-    }
-
-    async fn from_config(config: Config, factor: Option<u32>) -> Self {
+    async fn open(emulator: EmulatorBuilder, factor: Option<u32>) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let clock = BedClock::start();
-        let azure =
-            Emulator::start(config, Arc::new(clock.clone()), Arc::new(SystemRandomness)).await.unwrap();
+        let azure = emulator.start(clock.clone()).await;
         let address = HostName::new(&azure.http_address().unwrap().to_string()).unwrap();
         let key = |host: &str, policy: &str| {
             let path = dir.path().join(host);
@@ -165,11 +125,11 @@ impl TestBed {
             std::fs::write(&path, text).unwrap();
             KeySource::File(path)
         };
-        let dps_key = key(DPS, "provisioningserviceowner");
-        key(SILENT_DPS, "provisioningserviceowner");
+        let dps_key = key(DPS, DPS_POLICY);
+        key(SILENT_DPS, DPS_POLICY);
         let silent = TcpListener::bind("127.0.0.1:0").unwrap();
         let silent_address = HostName::new(&silent.local_addr().unwrap().to_string()).unwrap();
-        let hub_keys: BTreeMap<_, _> = HUBS.iter().map(|host| (*host, key(host, "iothubowner"))).collect();
+        let hub_keys: BTreeMap<_, _> = HUBS.iter().map(|host| (*host, key(host, HUB_POLICY))).collect();
 
         let environment = || Arc::new(clock.clone());
         let hosts = HUBS.iter().chain([&DPS, &SECOND_DPS]).map(|host| HostName::new(host).unwrap());
@@ -196,7 +156,7 @@ impl TestBed {
         let azure_client = berth_azure::Client::new(Transport::new(endpoints).unwrap(), environment());
         let credential = |key: &KeySource| Credential::connection_string(key.clone()).unwrap();
         let dps = dps::Service::new(azure_client.clone(), HostName::new(DPS).unwrap(), credential(&dps_key));
-        let second_key = key(SECOND_DPS, "provisioningserviceowner");
+        let second_key = key(SECOND_DPS, DPS_POLICY);
         let second_dps = dps::Service::new(
             azure_client.clone(),
             HostName::new(SECOND_DPS).unwrap(),

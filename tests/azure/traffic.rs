@@ -18,7 +18,7 @@ use serde_json::{Value, json};
 use tonic::Code;
 
 use crate::migrations::MigrationTest;
-use crate::test_bed::{HUBS, TestBed};
+use crate::test_bed::{HUBS, TestBed, emulator};
 
 const DEVICES: usize = 8;
 const ROUTE: &str = "app.example";
@@ -67,7 +67,8 @@ impl TrafficTest {
     /// `t`.
     async fn start() -> Self {
         let bed =
-            TestBed::configured_in_real_time("", 1, |config| config.finishes_abandoned_calls = true).await;
+            TestBed::configured_in_real_time(emulator(), 1, |config| config.finishes_abandoned_calls = true)
+                .await;
         let stamp = |name: &str| v1::DesiredStamp { name: name.to_owned(), ..Default::default() };
         let moved =
             v1::DesiredHub { name: HUBS[2].to_owned(), stamp: Some("t".to_owned()), ..Default::default() };

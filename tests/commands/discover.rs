@@ -8,6 +8,7 @@ use berth_azure::{
     Client, Cloud, CredentialLoader, CredentialRef, Endpoints, System, Transport, hub, resources,
 };
 use berth_emulator::{Config, Emulator, RunningEmulator, SystemRandomness, WallClock};
+use berth_tests::emulator::EmulatorBuilder;
 use berth_tests::process::Cli;
 use serde_json::{Value, json};
 use tokio::runtime::Runtime;
@@ -47,16 +48,17 @@ fn dps(scope: &str, hubs: &[&str]) -> Value {
 
 impl Site {
     fn start(hubs: &[Value], dps: &[Value]) -> Self {
-        let bearers = [Cloud::Public, Cloud::Government, Cloud::China].map(|cloud| {
-            let audience = format!("https://{}", cloud.arm_host());
-            json!({ "token": format!("{audience}/.default"), "audience": audience, "read_only": true })
+        let mut emulator = EmulatorBuilder::new(&[""; 0]).reader("reader", None).edit(|config| {
+            config.hubs = serde_json::from_value(json!(hubs)).unwrap();
+            config.dps = serde_json::from_value(json!(dps)).unwrap();
         });
-        let bearers = [&bearers[..], &[json!({ "token": "reader", "read_only": true })]].concat();
-        let config: Config =
-            serde_json::from_value(json!({ "hubs": hubs, "dps": dps, "bearers": bearers })).unwrap();
-        let (runtime, bed) = (Runtime::new().unwrap(), TestBed::new());
-        let emulator = Emulator::start(config, Arc::new(WallClock::new()), Arc::new(SystemRandomness));
-        let emulator = runtime.block_on(emulator).unwrap();
+        for cloud in [Cloud::Public, Cloud::Government, Cloud::China] {
+            let audience = format!("https://{}", cloud.arm_host());
+            emulator = emulator.reader(&format!("{audience}/.default"), Some(&audience));
+        }
+        let runtime = Runtime::new().unwrap();
+        let bed = TestBed::new();
+        let emulator = runtime.block_on(emulator.start(WallClock::new()));
         std::fs::set_permissions(bed.file("az", AZ), std::fs::Permissions::from_mode(0o700)).unwrap();
         let cli = Cli::new(env!("CARGO_BIN_EXE_berth_under_test")).env("PATH", bed.node.dir());
         let (address, ca) = (emulator.https_address(), bed.file("ca.pem", emulator.ca_pem()));

@@ -11,7 +11,8 @@ use std::time::{Duration, Instant};
 
 use berth_azure::id::{DeviceId, HostName};
 use berth_azure::{Client, Credential, Endpoints, KeySource, System, Transport, hub};
-use berth_emulator::{Config, Emulator, RunningEmulator, SystemRandomness, WallClock};
+use berth_emulator::{Config, Emulator, RunningEmulator, Secret, SystemRandomness, WallClock};
+use berth_tests::emulator::{Devices, EmulatorBuilder, KEY};
 use serde_json::Value;
 use tokio::runtime::Runtime;
 
@@ -19,39 +20,9 @@ use super::{CommandOutput, TIMEOUT, berth_at};
 
 const CLIENT_ID: &str = "11111111-2222-3333-4444-555555555555";
 const UNKNOWN_ID: &str = "99999999-2222-3333-4444-555555555555";
-/// The documented test vector, bytes 0 to 31.
-const KEY: &str = "AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8=";
 const DEVICE: &str = "sim-000000";
 
-/// `TLD` stands for the cloud's top-level domain. Issued tokens are always due for renewal.
-const EMULATOR: &str = r#"
-listen_http = "127.0.0.1:0"
-bearers = [{ token = "canary-file" }]
-hubs = [
-    { host = "a.azure-devices.TLD", disable_local_auth = true },
-    { host = "b.azure-devices.TLD", disable_local_auth = true },
-]
-throttle = { enabled = false }
-fleets = [{ id_scope = "0ne1", devices = 1, back_off = { start_spread_ms = 10 } }]
-[entra]
-identity_header = "canary-header"
-federated_token = "canary-assertion"
-client_ids = ["11111111-2222-3333-4444-555555555555"]
-token_lifetime_s = 200
-[[dps]]
-id_scope = "0ne1"
-host = "dps.azure-devices-provisioning.TLD"
-disable_local_auth = true
-allocation = "static"
-assigning_ms = 0
-retry_after_s = 1
-hubs = [{ host = "a.azure-devices.TLD" }, { host = "b.azure-devices.TLD" }]
-[[profiles]]
-subscription = "s"
-resource_group = "g"
-name = "p"
-endpoints = [{ name = "green", target = "green.example" }]
-"#;
+/// `TLD` stands for the cloud's top-level domain.
 const TOPOLOGY: &str = r#"
 stamps = [{ name = "s" }]
 hubs = [{ name = "a.azure-devices.TLD", stamp = "s" }, { name = "b.azure-devices.TLD", stamp = "s" }]
@@ -74,6 +45,22 @@ permissions = ["RegistryRead"]
 primary_key = "file:key"
 "#;
 
+/// Issued tokens are always due for renewal.
+fn emulator(tld: &str) -> EmulatorBuilder {
+    let hubs = ["a", "b"].map(|name| format!("{name}.azure-devices.{tld}"));
+    let emulator = EmulatorBuilder::new(&hubs).dps("0ne1", &format!("dps.azure-devices-provisioning.{tld}"));
+    let emulator = emulator.bearer("canary-file").without_quotas().quick_polls().traffic_manager();
+    emulator.devices(Devices::new("sim-", 1)).edit(|config| {
+        config.hubs.iter_mut().for_each(|hub| hub.disable_local_auth = true);
+        config.dps[0].disable_local_auth = true;
+        config.entra.identity_header = Some(Secret::new("canary-header"));
+        config.entra.federated_token = Some(Secret::new("canary-assertion"));
+        config.entra.client_ids = vec![CLIENT_ID.to_owned()];
+        config.entra.token_lifetime_s = 200;
+        config.profiles[0].endpoints[1].enabled = true;
+    })
+}
+
 struct Deployment {
     emulator: RunningEmulator,
     runtime: Runtime,
@@ -88,10 +75,9 @@ struct Deployment {
 impl Deployment {
     fn start((cloud, tld): (&'static str, &'static str), credential: &str) -> Self {
         let runtime = Runtime::new().unwrap();
-        let config = Config::from_toml(&EMULATOR.replace("TLD", tld)).unwrap();
-        let emulator = Emulator::start(config, Arc::new(WallClock::new()), Arc::new(SystemRandomness));
+        let emulator = emulator(tld).start(WallClock::new());
         let mut this = Self {
-            emulator: runtime.block_on(emulator).unwrap(),
+            emulator: runtime.block_on(emulator),
             runtime,
             dir: tempfile::tempdir().unwrap(),
             processes: Vec::new(),
@@ -230,7 +216,7 @@ fn migrate_with(cloud: (&'static str, &'static str), credential: &str) {
         });
     }
     let create = "migrate create --cut-over --automatic --all --to-hub b.azure-devices.TLD --nudge reprovision \
-                  --traffic s/g/p/external/green=weight:7";
+                  --traffic sub/stamps/fleet/external/green=weight:7";
     deployment.run(create).assert_exit(0, &[]);
     deployment.until("the device moves", || deployment.is_registered_at("b."));
     deployment.until("the endpoint changes", || deployment.successes("arm.endpoint.patch") > 0);

@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use berth_amqp::{Address, Client, Message};
 use berth_emulator::{Config, Emulator, RunningEmulator, SystemRandomness, WallClock};
+use berth_tests::emulator::{EmulatorBuilder, KEY, policy};
 use berth_tests::process::{Cli, Cluster, ClusterOptions, WAIT_TIMEOUT, eventually};
 use serde_json::Value;
 use tempfile::TempDir;
@@ -15,7 +16,6 @@ use tempfile::TempDir;
 use crate::common::binary;
 use crate::secure_clients::KillOnDrop;
 
-const KEY: &str = "AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8=";
 const WRONG_KEY: &str = "d3Jvbmcta2V5LXdyb25nLWtleS13cm9uZy1rZXk=";
 const A: &str = "a.azure-devices.net";
 const B: &str = "b.azure-devices.net";
@@ -43,14 +43,10 @@ fn table(entries: &str, dir: &Path) -> String {
 
 impl Site {
     async fn start(nodes: usize, entries: &str) -> Self {
-        let hub = |host| {
-            format!("[[hubs]]\nhost = '{host}'\npolicies = [{{ name = 'owner', primary_key = '{KEY}' }}]\n")
-        };
-        let config =
-            format!("listen = '127.0.0.1:0'\n[[bearers]]\ntoken = 'example-token'\n{}{}", hub(A), hub(B));
-        let config = Config::from_toml(&config).unwrap();
-        let emulator =
-            Emulator::start(config, Arc::new(WallClock::new()), Arc::new(SystemRandomness)).await.unwrap();
+        let emulator = EmulatorBuilder::new(&[A, B]).bearer("example-token").edit(|config| {
+            config.hubs.iter_mut().for_each(|hub| hub.policies = vec![policy("owner", None)]);
+        });
+        let emulator = emulator.start(WallClock::new()).await;
         let dir = TempDir::new().unwrap();
         let [ca, token, key, config, gateway_log] =
             ["ca", "token", "key", "gateway.toml", "gateway.log"].map(|name| dir.path().join(name));

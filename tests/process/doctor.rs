@@ -7,15 +7,16 @@ use std::fs;
 use std::sync::Arc;
 
 use berth_emulator::{
-    Clock, Command, Config, Emulator, RunningEmulator, SteppedClock, SystemRandomness, WallClock,
+    AccessRight, Allocation, Clock, Command, Config, Emulator, RunningEmulator, SteppedClock,
+    SystemRandomness, WallClock,
 };
+use berth_tests::emulator::{EmulatorBuilder, KEY, links, policy};
 use berth_tests::process::{Cluster, ClusterOptions, eventually};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
 use crate::common::binary;
 
-const KEY: &str = "AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8=";
 const WRONG_KEY: &str = "d3Jvbmcta2V5LXdyb25nLWtleS13cm9uZy1rZXk=";
 const TOKEN: &str = "example-access-token";
 /// The only operations that may reach Azure. The deletion names a record that does not exist.
@@ -61,24 +62,20 @@ impl Subscription {
 
     async fn start_with(names: &[impl AsRef<str>], clock: impl Clock, configure: fn(&mut Config)) -> Self {
         let hubs: Vec<_> = names.iter().map(|name| hub(name.as_ref())).collect();
-        let policies = |right| {
-            format!(
-                "policies = [{{ name = 'owner', primary_key = '{KEY}' }}, \
-                 {{ name = 'reader', primary_key = '{KEY}', rights = ['{right}'] }}]\n"
-            )
-        };
-        let mut text = format!("listen = '127.0.0.1:0'\n[[bearers]]\ntoken = '{TOKEN}'\nread_only = true\n");
-        for host in &hubs {
-            text += &format!("[[hubs]]\nhost = '{host}'\n{}", policies("RegistryRead"));
-        }
-        let link = hubs[0].replace(".azure", ".device.azure");
+        let mut emulator = EmulatorBuilder::new(&hubs).reader(TOKEN, None);
         for no in 1..=3 {
-            text += &format!("[[dps]]\nid_scope = '0ne0000000{no}'\nhost = '{}'\n", dps(no));
-            text += &format!("hubs = [{{ host = '{link}' }}]\n{}", policies("EnrollmentRead"));
+            emulator = emulator.dps(&format!("0ne0000000{no}"), &dps(no));
         }
-        let mut config = Config::from_toml(&text).unwrap();
-        configure(&mut config);
-        let emulator = Emulator::start(config, Arc::new(clock), Arc::new(SystemRandomness)).await.unwrap();
+        let policies = |right| vec![policy("owner", None), policy("reader", Some(vec![right]))];
+        let emulator = emulator.edit(|config| {
+            config.hubs.iter_mut().for_each(|hub| hub.policies = policies(AccessRight::RegistryRead));
+            for dps in &mut config.dps {
+                dps.policies = policies(AccessRight::EnrollmentRead);
+                dps.hubs = links(&[hubs[0].replace(".azure", ".device.azure")]);
+                dps.allocation = Allocation::default();
+            }
+        });
+        let emulator = emulator.edit(configure).start(clock).await;
         let azure = Self { emulator, dir: TempDir::new().unwrap(), hubs };
         fs::write(azure.path("ca"), azure.emulator.ca_pem()).unwrap();
         fs::write(azure.path("token"), TOKEN).unwrap();

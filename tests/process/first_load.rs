@@ -7,7 +7,8 @@ use std::time::{Duration, Instant};
 use berth_emulator::Command;
 use berth_proto::v1;
 use berth_proto::v1::reconcile_service_client::ReconcileServiceClient;
-use berth_tests::azure::{Azure, SCOPE, device};
+use berth_tests::azure::{Azure, SCOPE, device, emulator};
+use berth_tests::emulator::Devices;
 use berth_tests::process::{Cluster, ClusterOptions, WAIT_TIMEOUT};
 
 use crate::common::binary;
@@ -18,7 +19,7 @@ const DEVICES: u32 = 3_000;
 const MEMORY_MAX: u64 = 512 << 20;
 /// The emulator seeds at most this many devices at once.
 const SEED_MAX: u32 = 200_000;
-const SMALL_PAGES: &str = "[switches]\nquery_page_max = 100\n";
+const PAGE_ROWS: usize = 100;
 
 fn devices() -> u32 {
     std::env::var("BERTH_LOAD_DEVICES").map_or(DEVICES, |count| count.parse().unwrap())
@@ -92,20 +93,15 @@ async fn load_and_kill_leader(azure: &Azure) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn load_of_a_group_survives_a_killed_leader() {
-    let fleet = format!(
-        "{SMALL_PAGES}[[fleets]]\nid_scope = \"{SCOPE}\"\ndevices = {}\nenrollment_group = \"fleet\"\n\
-         [fleets.back_off]\nstart_spread_ms = {}\n",
-        devices(),
-        devices() / 10
-    );
-    let azure = Azure::start_with(&HUBS.map(str::to_owned), &fleet).await;
+    let fleet = Devices::new("sim-", devices()).group("fleet").spread_ms((devices() / 10).into());
+    let azure = Azure::start_with(emulator(&HUBS).page_rows(PAGE_ROWS).devices(fleet)).await;
     wait_until(async || azure.status().await["hubs"][0]["connected"] == devices()).await;
     load_and_kill_leader(&azure).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn load_of_individual_enrollments_survives_a_killed_leader() {
-    let azure = Azure::start_with(&HUBS.map(str::to_owned), SMALL_PAGES).await;
+    let azure = Azure::start_with(emulator(&HUBS).page_rows(PAGE_ROWS)).await;
     for first in (0..devices()).step_by(SEED_MAX as usize) {
         let seed = Command::Seed {
             dps: azure.scope().service_host.unwrap(),

@@ -21,8 +21,8 @@ pub struct GroupMove {
 impl GroupMove {
     /// Starts a handover on three nodes, and waits for its first wave of two devices.
     pub async fn start(binary: impl AsRef<Path>) -> Self {
-        let fleet = "enrollment_group = \"meters\"\n[fleets.back_off]\nstart_spread_ms = 1000\nmax_ms = 2000";
-        let azure = Azure::start_fleet(&HUBS.map(str::to_owned), DEVICES, fleet).await;
+        let fleet = berth_tests::azure::devices(DEVICES).group("meters").retries_ms(1_000, 2_000);
+        let azure = Azure::start_fleet(&HUBS, fleet).await;
         let options = ClusterOptions { extra_config: azure.node_config(), ..ClusterOptions::default() };
         let cluster = Cluster::start(binary, 3, options);
         cluster.wait_all_ready().await;

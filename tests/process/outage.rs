@@ -7,6 +7,7 @@ use berth_azure::hub::{ConnectionState, Identity, MOVE_MARKER, TwinChange};
 use berth_azure::id::DeviceId;
 use berth_emulator::Command;
 use berth_tests::azure::{Azure, device};
+use berth_tests::emulator::Devices;
 use berth_tests::process::{Cli, Cluster, ClusterOptions, eventually};
 use serde_json::{Value, json};
 
@@ -17,8 +18,6 @@ use crate::hold::run;
 use crate::moves::HUBS;
 use crate::secure_clients::plain_gateway_config;
 
-const FLEET: &str = "ignores_nudges = true\n[fleets.back_off]\nstart_spread_ms = 500\nfirst_ms = 500\nmax_ms = 4000\nhub_attempts = 1";
-
 struct Fleet {
     azure: Azure,
     cluster: Cluster,
@@ -26,8 +25,9 @@ struct Fleet {
 }
 
 impl Fleet {
-    async fn start(nodes: usize, devices: u64, fleet: &str) -> Self {
-        let azure = Azure::start_fleet(&[HUBS[0], HUBS[1]].map(str::to_owned), devices, fleet).await;
+    async fn start(nodes: usize, fleet: Devices) -> Self {
+        let devices = u64::from(fleet.count());
+        let azure = Azure::start_fleet(&HUBS[..2], fleet.ignoring_nudges()).await;
         let options = ClusterOptions { extra_config: azure.node_config(), ..ClusterOptions::default() };
         let cluster = Cluster::start(binary(), nodes, options);
         cluster.wait_all_ready().await;
@@ -114,7 +114,8 @@ impl Fleet {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn fleet_leaves_a_lost_hub_for_its_standby_and_comes_home() {
     let devices = std::env::var("BERTH_OUTAGE").map_or(40, |count| count.parse().unwrap());
-    let mut fleet = Fleet::start(3, devices, FLEET).await;
+    let quick = berth_tests::azure::devices(devices).spread_ms(500).retries_ms(500, 4_000).hub_attempts(1);
+    let mut fleet = Fleet::start(3, quick).await;
     let keys = Vec::from_iter(fleet.identities(0).await.into_iter().map(|identity| identity.authentication));
     for id in &fleet.ids {
         fleet.azure.hub(HUBS[1]).put_identity(&Identity::new(id.clone()), &IfMatch::Absent).await.unwrap();
@@ -181,9 +182,8 @@ async fn fleet_leaves_a_lost_hub_for_its_standby_and_comes_home() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_marker_outlives_a_kill_a_removal_or_a_restore() {
     // These devices take minutes to register again, so only Berth can end their disconnects.
-    let slow =
-        "ignores_nudges = true\n[fleets.back_off]\nstart_spread_ms = 1\nfirst_ms = 600000\nmax_ms = 600000";
-    let mut fleet = Fleet::start(1, 3, slow).await;
+    let slow = Devices::new("sim-", 3).retries_ms(600_000, 600_000);
+    let mut fleet = Fleet::start(1, slow).await;
     let backup = fleet.cluster.path("backup");
     run(&fleet.cluster, &format!("backup --out {}", backup.display()));
     run(

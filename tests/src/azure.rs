@@ -4,16 +4,15 @@ use std::sync::Arc;
 
 use berth_azure::id::HostName;
 use berth_azure::{Client, Credential, Endpoints, KeySource, System, Transport, dps, hub};
-use berth_emulator::{Command, Config, Emulator, RunningEmulator, SystemRandomness, WallClock};
+use berth_emulator::{Command, RunningEmulator, WallClock};
 use berth_proto::v1;
 use tempfile::TempDir;
 
+use crate::emulator::{DPS_POLICY, Devices, EmulatorBuilder, HUB_POLICY, KEY};
 use crate::process::eventually;
 
 pub const SCOPE: &str = "0ne00000001";
 pub const DPS: &str = "dps.azure-devices-provisioning.net";
-/// An example key, not a secret.
-const KEY: &str = "AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8=";
 /// The secret of the allocation hook.
 pub const HOOK_CODE: &str = "the-code-of-the-hook";
 /// Multiplier for Azure's quotas, so that devices register within seconds.
@@ -31,45 +30,35 @@ pub fn device(no: u64) -> String {
     format!("sim-{no:06}")
 }
 
+/// Describes an emulator with these hubs, one DPS and raised quotas.
+pub fn emulator(hubs: &[impl AsRef<str>]) -> EmulatorBuilder {
+    EmulatorBuilder::new(hubs).dps(SCOPE, DPS).quota_factor(QUOTA_FACTOR)
+}
+
+/// Describes `count` devices that [`device`] names.
+pub fn devices(count: u64) -> Devices {
+    Devices::new("sim-", count.try_into().unwrap()).spread_ms(1_000).retries_ms(1_000, 20_000)
+}
+
 impl Azure {
     /// Starts the emulator and waits until all devices are connected to the first hub.
-    pub async fn start(hubs: &[String], devices: u64) -> Self {
-        Self::start_fleet(hubs, devices, "[fleets.back_off]\nstart_spread_ms = 1000\nmax_ms = 20000").await
+    pub async fn start(hubs: &[String], count: u64) -> Self {
+        Self::start_fleet(hubs, devices(count)).await
     }
 
-    /// Like [`Self::start`]. `fleet` is TOML for the fleet's other settings.
-    pub async fn start_fleet(hubs: &[String], devices: u64, fleet: &str) -> Self {
-        let tables =
-            format!("[[fleets]]\nid_scope = \"{SCOPE}\"\ndevices = {devices}\nprefix = \"sim-\"\n{fleet}\n");
-        let azure = Self::start_with(hubs, &tables).await;
-        azure.wait_until(|status| status["hubs"][0]["connected"] == devices).await;
+    /// Like [`Self::start`], for other kinds of device.
+    pub async fn start_fleet(hubs: &[impl AsRef<str>], devices: Devices) -> Self {
+        let count = devices.count();
+        let azure = Self::start_with(emulator(hubs).devices(devices)).await;
+        azure.wait_until(|status| status["hubs"][0]["connected"] == count).await;
         azure
     }
 
-    /// Starts the emulator and waits for no device. `tables` is appended to its configuration.
-    pub async fn start_with(hubs: &[String], tables: &str) -> Self {
-        Self::configured(hubs, tables, |_| ()).await
-    }
-
-    /// Like [`Self::start_with`], with changes to the emulator's configuration.
-    pub async fn configured(hubs: &[String], tables: &str, edit: impl FnOnce(&mut Config)) -> Self {
-        let policy = format!("primary_key = \"{KEY}\"\n");
-        let mut text = format!("listen_http = \"127.0.0.1:0\"\n[throttle]\nfactor = {QUOTA_FACTOR}.0\n");
-        for hub in hubs {
-            text +=
-                &format!("[[hubs]]\nhost = \"{hub}\"\n[[hubs.policies]]\nname = \"iothubowner\"\n{policy}");
-        }
-        let linked: Vec<String> = hubs.iter().map(|hub| format!("{{ host = \"{hub}\" }}")).collect();
-        text += &format!(
-            "[[dps]]\nid_scope = \"{SCOPE}\"\nhost = \"{DPS}\"\nallocation = \"static\"\nassigning_ms = 0\n\
-             hubs = [{}]\n[[dps.policies]]\nname = \"provisioningserviceowner\"\n{policy}{tables}",
-            linked.join(", ")
-        );
-        let mut config = Config::from_toml(&text).unwrap();
-        edit(&mut config);
-        let running =
-            Emulator::start(config, Arc::new(WallClock::new()), Arc::new(SystemRandomness)).await.unwrap();
-        Self { running, secrets_dir: tempfile::tempdir().unwrap(), hubs: hubs.to_vec() }
+    /// Starts an [`emulator`], and waits for no device.
+    pub async fn start_with(emulator: EmulatorBuilder) -> Self {
+        let hubs = emulator.hubs();
+        let running = emulator.start(WallClock::new()).await;
+        Self { running, secrets_dir: tempfile::tempdir().unwrap(), hubs }
     }
 
     pub fn running(&self) -> &RunningEmulator {
@@ -95,8 +84,8 @@ impl Azure {
             let text = format!("HostName={host};SharedAccessKeyName={policy};SharedAccessKey={KEY}");
             std::fs::write(self.secrets_dir.path().join(host), text).unwrap();
         };
-        write_credential(DPS, "provisioningserviceowner");
-        self.hubs.iter().for_each(|hub| write_credential(hub, "iothubowner"));
+        write_credential(DPS, DPS_POLICY);
+        self.hubs.iter().for_each(|hub| write_credential(hub, HUB_POLICY));
         std::fs::write(self.secrets_dir.path().join("hook"), HOOK_CODE).unwrap();
         let credentials: Vec<String> =
             self.hubs.iter().map(|hub| format!("{hub:?} = {:?}", self.secret_ref(hub))).collect();

@@ -18,7 +18,7 @@ use super::answers::GatewayApp;
 use super::case::{DEVICES, HUB_COUNT, Kind, Trait};
 use super::checks::Invariant;
 use super::without_dps::PUMP;
-use crate::test_bed::{DPS, HOOK_SECRET, HUBS, SCOPE, SECOND_DPS, SECOND_SCOPE, TestBed, device};
+use crate::test_bed::{DPS, HOOK_SECRET, HUBS, SCOPE, SECOND_DPS, SECOND_SCOPE, TestBed, device, emulator};
 use crate::{KEY, OTHER_KEY};
 
 pub const ACTOR: &str = "operator";
@@ -134,12 +134,9 @@ impl Fleet {
 
     /// Like [`Self::start`], with changes to the emulator's configuration.
     pub async fn configured(traits: &[Trait], edit: impl FnOnce(&mut Config)) -> Self {
-        let throttle = format!("[throttle]\nfactor = {QUOTA_FACTOR}.0\n");
-        let edit = |config: &mut Config| {
-            super::azure::configure(config, traits);
-            edit(config);
-        };
-        let bed = TestBed::configured_in_real_time(&throttle, QUOTA_FACTOR, edit).await;
+        let emulator =
+            emulator().quota_factor(QUOTA_FACTOR).edit(|config| super::azure::configure(config, traits));
+        let bed = TestBed::real_time(emulator.edit(edit), QUOTA_FACTOR).await;
         let mut fleet = Self {
             app: resolver(&bed),
             bed,

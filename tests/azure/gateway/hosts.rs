@@ -6,6 +6,7 @@ use berth_reconcile::{Authority as _, AzureAuthority};
 use berth_server::config::AzureConfig;
 
 use super::*;
+use crate::test_bed::emulator;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn every_mix_of_host_names_reaches_the_hub() {
@@ -17,13 +18,13 @@ async fn every_mix_of_host_names_reaches_the_hub() {
                 .map(|form| format!("h{n}.{}azure-devices.{}", forms[form % 3], ["net", "us", "cn"][n / 27]))
         })
         .collect();
-    let bed = TestBed::configured("", |config| {
+    let bed = TestBed::start(emulator().edit(|config| {
         config.switches.distrust_national_classic_hosts = true;
         let template = config.hubs[0].clone();
         let hub =
             |case: &[String; 3]| berth_emulator::HubConfig { host: case[0].clone(), ..template.clone() };
         config.hubs.extend(cases.iter().map(hub));
-    })
+    }))
     .await;
     let mut settings = settings(&bed);
     let mut server = AzureConfig {

@@ -16,7 +16,7 @@ const POLL: Duration = Duration::from_millis(250);
 impl MigrationTest {
     /// Starts a handover of one device, and removes its identity from the source, as DPS does while it assigns.
     async fn with_absent_member() -> Self {
-        let mut test = Self::with_large_hubs("").await;
+        let mut test = Self::with_large_hubs().await;
         test.bed.seed_and_assign("unit-", HUBS[0], 1).await;
         test.start_handover(v1::MigrationSpec::default()).await;
         test.step_until(async |test| test.enrollment_writes().await.0 == 1).await;

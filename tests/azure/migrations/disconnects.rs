@@ -7,12 +7,13 @@ use berth_azure::hub::{DeviceStatus, Identity, MOVE_MARKER, TwinChange};
 use berth_azure::id::DeviceId;
 use berth_client::v1::{self, MigrationPhase as Phase};
 use berth_emulator::{Clock as _, Command, Config, MoveCopiesStatus};
+use berth_tests::emulator::Devices;
 use berth_tests::process::eventually;
 use serde_json::json;
 
 use super::MigrationTest;
 use crate::gateway::service_api::call;
-use crate::test_bed::{HUBS, TestBed, fail};
+use crate::test_bed::{HUBS, TestBed, emulator, fail};
 
 const QUOTA_FACTOR: u32 = 100;
 /// Longer than any test, so that only an early end of the wait can release a device.
@@ -31,15 +32,9 @@ fn sim(no: u32) -> String {
 impl MigrationTest {
     /// Starts a simulated fleet on the first hub. Its devices register again only if they cannot connect.
     pub(super) async fn stubborn_fleet(devices: u32, edit: impl FnOnce(&mut Config)) -> Self {
-        let fleet = format!(
-            "[throttle]\nfactor = {QUOTA_FACTOR}.0\n[[fleets]]\nid_scope = \"0ne00000001\"\ndevices = {devices}\nprefix = \"sim-\"\n\
-             ignores_nudges = true\n[fleets.back_off]\nstart_spread_ms = 1\nfirst_ms = 200\nmax_ms = 2000\nhub_attempts = 1\n"
-        );
-        let edit = |config: &mut Config| {
-            config.dps[0].retry_after_s = 1;
-            edit(config);
-        };
-        let test = Self::new(TestBed::configured_in_real_time(&fleet, QUOTA_FACTOR, edit).await);
+        let fleet = Devices::new("sim-", devices).ignoring_nudges().retries_ms(200, 2_000).hub_attempts(1);
+        let emulator = emulator().quota_factor(QUOTA_FACTOR).quick_polls().devices(fleet).edit(edit);
+        let test = Self::new(TestBed::real_time(emulator, QUOTA_FACTOR).await);
         test.wait_for_connected(0, devices).await;
         test.bed.assign("sim-", HUBS[0], devices).await;
         test
@@ -47,7 +42,7 @@ impl MigrationTest {
 
     /// Starts a handover of one device that never registers again, and waits until it is disabled.
     async fn with_disabled_device() -> Self {
-        let mut test = Self::new(TestBed::real_time("", 1).await);
+        let mut test = Self::new(TestBed::real_time(emulator(), 1).await);
         test.bed.seed_and_assign("sim-", HUBS[0], 1).await;
         test.edit_identity(0, 0, |identity| identity.status_reason = Some("in service".to_owned())).await;
         test.start_handover(v1::MigrationSpec::default()).await;
@@ -219,7 +214,9 @@ async fn failed_release_is_reported_until_it_succeeds() {
 async fn search_releases_disconnect_that_lands_late() {
     const LATENCY: Duration = Duration::from_secs(120);
     const PUT: &str = "hub.identity.put";
-    let bed = TestBed::configured_in_real_time("", 1, |config| config.finishes_abandoned_calls = true).await;
+    let bed =
+        TestBed::configured_in_real_time(emulator(), 1, |config| config.finishes_abandoned_calls = true)
+            .await;
     let mut test = MigrationTest::new(bed);
     test.bed.seed_and_assign("sim-", HUBS[0], 1).await;
     let latency =
@@ -322,20 +319,13 @@ async fn edge_guard_finds_child_from_a_bulk_call() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn edge_guard_queries_children_of_device_with_a_quote_in_its_id() {
-    let fleet = r#"
-        [[fleets]]
-        id_scope = "0ne00000001"
-        devices = 1
-        prefix = "o'hara-"
-        registration_prefix = "sim-"
-        iot_edge = true
-        back_off = { start_spread_ms = 1 }
-    "#;
+    let fleet = Devices::new("o'hara-", 1).registration_prefix("sim-").edit(|fleet| fleet.iot_edge = true);
     let edit = |config: &mut Config| {
         config.dps[0].retry_after_s = 1;
         config.hubs[0].query_lag_ms = 0;
     };
-    let mut test = MigrationTest::new(TestBed::configured_in_real_time(fleet, QUOTA_FACTOR, edit).await);
+    let mut test =
+        MigrationTest::new(TestBed::real_time(emulator().devices(fleet).edit(edit), QUOTA_FACTOR).await);
     test.wait_for_connected(0, 1).await;
     test.bed.assign("o'hara-", HUBS[0], 1).await;
     test.start_handover(v1::MigrationSpec::default()).await;

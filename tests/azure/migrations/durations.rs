@@ -38,7 +38,7 @@ fn assert_close(planned: f64, emulated: f64) {
 
 #[tokio::test]
 async fn handover_of_individual_enrollments_takes_as_planned() {
-    let mut test = MigrationTest::with_connected_devices("").await;
+    let mut test = MigrationTest::with_connected_devices(None).await;
     let planned = test.start_planned(nudged()).await;
     assert_close(planned, test.step_until_settled(DEVICES).await);
     test.stop().await;
@@ -46,7 +46,7 @@ async fn handover_of_individual_enrollments_takes_as_planned() {
 
 #[tokio::test]
 async fn handover_of_a_group_takes_as_planned() {
-    let mut test = MigrationTest::with_connected_devices("enrollment_group = \"meters\"").await;
+    let mut test = MigrationTest::with_connected_devices(Some("meters")).await;
     test.point("meters", B).await;
     let planned = test.start_planned(nudged()).await;
     assert_close(planned, test.step_until_settled(DEVICES).await);
@@ -55,7 +55,7 @@ async fn handover_of_a_group_takes_as_planned() {
 
 #[tokio::test]
 async fn evacuation_of_a_lost_hub_takes_as_planned() {
-    let mut test = MigrationTest::with_connected_devices("").await;
+    let mut test = MigrationTest::with_connected_devices(None).await;
     test.bed.run(Command::Outage { service: A.to_owned(), out: true }).await;
     let spec = v1::MigrationSpec {
         mode: v1::MigrationMode::CutOver.into(),
@@ -81,7 +81,7 @@ async fn updates_of_sleeping_devices_take_as_planned() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn plan_reads_no_keys_of_tpm_enrollments() {
-    let mut test = MigrationTest::with_large_hubs("").await;
+    let mut test = MigrationTest::with_large_hubs().await;
     test.bed.seed_and_assign("sim-", A, 10).await;
     for id in ids("sim-", 4) {
         let mut enrollment = test.bed.dps.enrollment(&RegistrationId::new(&id).unwrap()).await.unwrap();

@@ -47,25 +47,25 @@ impl MigrationTest {
 
 #[tokio::test]
 async fn evacuation_reads_each_record_once() {
-    MigrationTest::with_edited_fleet("", retry_slowly).await.assert_evacuation_costs([4.5, 4.7]).await;
+    MigrationTest::with_edited_fleet(None, retry_slowly).await.assert_evacuation_costs([4.5, 4.7]).await;
 }
 
 #[tokio::test]
 async fn evacuation_of_a_group_costs_three_calls() {
-    let test = MigrationTest::with_edited_fleet("enrollment_group = \"meters\"", retry_slowly).await;
+    let test = MigrationTest::with_edited_fleet(Some("meters"), retry_slowly).await;
     test.point("meters", B).await;
     test.assert_evacuation_costs([3.0, 3.4]).await;
 }
 
 #[tokio::test]
 async fn devices_that_retry_fast_cost_little_more() {
-    MigrationTest::with_connected_devices("").await.assert_evacuation_costs([6.5, 6.5]).await;
+    MigrationTest::with_connected_devices(None).await.assert_evacuation_costs([6.5, 6.5]).await;
 }
 
 #[tokio::test]
 async fn record_without_an_embedded_etag_is_read_again() {
     let mut test =
-        MigrationTest::with_edited_fleet("", |config| config.switches.enrollment_shows_record_etag = false)
+        MigrationTest::with_edited_fleet(None, |config| config.switches.enrollment_shows_record_etag = false)
             .await;
     test.lose_first_hub().await;
     test.step_until_deleted(20).await;

@@ -5,11 +5,12 @@ use berth_azure::dps::InitialTwin;
 use berth_azure::id::EnrollmentGroupId;
 use berth_client::v1;
 use berth_emulator::Command;
+use berth_tests::emulator::Devices;
 use berth_tests::process::eventually;
 use serde_json::json;
 
 use super::MigrationTest;
-use crate::test_bed::{DPS, HUBS, SCOPE, TestBed};
+use crate::test_bed::{DPS, HUBS, SCOPE, TestBed, emulator};
 
 const QUOTA_FACTOR: u32 = 100;
 const DEVICES: u32 = 12;
@@ -18,15 +19,17 @@ const B: &str = HUBS[1];
 
 impl MigrationTest {
     /// Starts each group with [`DEVICES`] connected devices on the first hub. A listing of a group has three pages.
-    async fn with_groups(groups: &[&str], firmware: &str) -> Self {
-        let mut config = format!("[throttle]\nfactor = {QUOTA_FACTOR}.0\n[switches]\nquery_page_max = 5\n");
+    async fn with_groups(groups: &[&str]) -> Self {
+        Self::with_firmware(groups, |devices| devices).await
+    }
+
+    async fn with_firmware(groups: &[&str], firmware: fn(Devices) -> Devices) -> Self {
+        let mut emulator = emulator().quota_factor(QUOTA_FACTOR).page_rows(5);
         for group in groups {
-            config += &format!(
-                "[[fleets]]\nid_scope = \"{SCOPE}\"\ndevices = {DEVICES}\nprefix = \"{group}-\"\n\
-                 enrollment_group = \"{group}\"\n{firmware}\n[fleets.back_off]\nstart_spread_ms = 1\nmax_ms = 2000\n"
-            );
+            let devices = Devices::new(&format!("{group}-"), DEVICES).group(*group).retries_ms(1_000, 2_000);
+            emulator = emulator.devices(firmware(devices));
         }
-        let test = Self::new(TestBed::real_time(&config, QUOTA_FACTOR).await);
+        let test = Self::new(TestBed::real_time(emulator, QUOTA_FACTOR).await);
         test.wait_for_connected(0, DEVICES * groups.len() as u32).await;
         for group in groups {
             test.bed.assign(&format!("{group}-"), A, DEVICES).await;
@@ -56,7 +59,7 @@ fn command(group: &str, hub: &str) -> String {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn plan_points_only_the_group_of_its_members() {
-    let test = MigrationTest::with_groups(&["meters", "pumps", "valves"], "").await;
+    let test = MigrationTest::with_groups(&["meters", "pumps", "valves"]).await;
     let plan = test.bed.berth(&format!("migrate plan pumps-000011 --to {B}")).await;
     assert!(plan.contains(&command("pumps", B)) && plan.contains("redirects the whole group"), "{plan}");
     assert!(!plan.contains("meters") && !plan.contains("valves") && !plan.contains("initial twin"), "{plan}");
@@ -65,7 +68,7 @@ async fn plan_points_only_the_group_of_its_members() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn plan_of_a_pointed_group_has_no_risk() {
-    let test = MigrationTest::with_groups(&["meters", "pumps"], "").await;
+    let test = MigrationTest::with_groups(&["meters", "pumps"]).await;
     let line = format!("migrate plan pumps-000011 --to {B} --nudge reprovision --json");
     assert!(test.bed.berth(&line).await.contains("OF_GROUP"));
     test.point("pumps", B).await;
@@ -76,7 +79,7 @@ async fn plan_of_a_pointed_group_has_no_risk() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn plan_protects_an_initial_twin() {
-    let test = MigrationTest::with_groups(&["meters"], "").await;
+    let test = MigrationTest::with_groups(&["meters"]).await;
     let twin = InitialTwin { tags: Some(json!({ "site": "north" })), ..InitialTwin::default() };
     test.edit_group("meters", |group| group.initial_twin = Some(twin)).await;
     let plan = test.bed.berth(&format!("migrate plan --from {A} --to {B}")).await;
@@ -86,7 +89,7 @@ async fn plan_protects_an_initial_twin() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn members_are_nudged_only_after_their_group_is_pointed() {
-    let mut test = MigrationTest::with_groups(&["meters"], "").await;
+    let mut test = MigrationTest::with_groups(&["meters"]).await;
     test.bed.berth(&format!("migrate create --from {A} --to {B} --automatic --nudge reprovision")).await;
     test.wait_for_reason(&command("meters", B)).await;
     assert_eq!(test.calls("hub.method"), 0);
@@ -98,7 +101,7 @@ async fn members_are_nudged_only_after_their_group_is_pointed() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn queued_members_drop_the_command_once_it_has_run() {
-    let mut test = MigrationTest::with_groups(&["meters"], "").await;
+    let mut test = MigrationTest::with_groups(&["meters"]).await;
     test.bed.berth(&format!("migrate create --from {A} --to {B} --automatic --rate 4")).await;
     test.wait_for_reason(&command("meters", B)).await;
     test.point("meters", B).await;
@@ -113,7 +116,7 @@ async fn queued_members_drop_the_command_once_it_has_run() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn disconnect_moves_a_pointed_group_and_spares_another() {
-    let mut test = MigrationTest::with_groups(&["meters", "pumps"], "ignores_nudges = true").await;
+    let mut test = MigrationTest::with_firmware(&["meters", "pumps"], Devices::ignoring_nudges).await;
     test.point("pumps", B).await;
     test.bed.berth(&format!("migrate create --from {A} --to {B} --automatic --disconnect 30s")).await;
     test.wait_for_settled(DEVICES).await;
@@ -126,7 +129,7 @@ async fn disconnect_moves_a_pointed_group_and_spares_another() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn pointed_group_leaves_a_lost_hub() {
-    let mut test = MigrationTest::with_groups(&["meters"], "").await;
+    let mut test = MigrationTest::with_groups(&["meters"]).await;
     test.bed.run(Command::Outage { service: A.to_owned(), out: true }).await;
     let output = test.bed.berth(&format!("evacuate {A} --to {B} --source-lost --reason outage")).await;
     assert!(output.contains(&command("meters", B)), "{output}");
@@ -140,7 +143,7 @@ async fn pointed_group_leaves_a_lost_hub() {
 /// The devices have not moved, but their next registration would take them to the target.
 #[tokio::test(flavor = "multi_thread")]
 async fn rollback_ends_only_after_the_group_is_pointed_back() {
-    let mut test = MigrationTest::with_groups(&["meters"], "").await;
+    let mut test = MigrationTest::with_groups(&["meters"]).await;
     test.point("meters", B).await;
     test.start_handover(v1::MigrationSpec::default()).await;
     test.wait_for_instructed(DEVICES.into()).await;

@@ -6,12 +6,13 @@ use berth_azure::id::{HostName, IdScope, RegistrationId};
 use berth_azure::{DeviceKey, Endpoints, IfMatch, Secret, SharedKey, System, Transport, dps};
 use berth_client::v1;
 use berth_emulator::{Clock as _, Command, Config, LinkedHub};
+use berth_tests::emulator::Devices;
 use berth_tests::process::eventually;
 use serde_json::{Value, json};
 
 use super::{DEVICES, MigrationTest};
 use crate::KEY;
-use crate::test_bed::{DPS, HOOK_SECRET, HUBS, SCOPE, TestBed};
+use crate::test_bed::{DPS, HOOK_SECRET, HUBS, SCOPE, TestBed, emulator};
 
 const A: &str = HUBS[0];
 const B: &str = HUBS[1];
@@ -26,7 +27,7 @@ fn link(config: &mut Config, hosts: &[&str]) {
 
 /// Starts with all devices enrolled and assigned under the host name `start`.
 async fn linked(hosts: &[&str], start: &str) -> MigrationTest {
-    let bed = TestBed::configured("", |config| link(config, hosts)).await;
+    let bed = TestBed::start(emulator().edit(|config| link(config, hosts))).await;
     bed.seed_and_assign("unit-", start, DEVICES).await;
     MigrationTest::new(bed)
 }
@@ -102,7 +103,7 @@ async fn report_and_sweep_accept_device_names() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn hook_keeps_a_device_on_its_hub_and_endpoint() {
-    let bed = TestBed::configured("", |config| link(config, &[A, B, B_DEVICE])).await;
+    let bed = TestBed::start(emulator().edit(|config| link(config, &[A, B, B_DEVICE]))).await;
     let address = HostName::new(&bed.azure.http_address().unwrap().to_string()).unwrap();
     let transport = Transport::new(Endpoints::public().plain_at(DPS.parse().unwrap(), address)).unwrap();
     let client = berth_azure::Client::new(transport, Arc::new(System::new()));
@@ -174,10 +175,12 @@ async fn bulk_and_single_writes_change_only_the_hub() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn old_devices_move_on_a_dps_that_refuses_the_new_api_version() {
-    let fleet = "[switches]\ndps_api_version_max = \"2021-10-01\"\n[[fleets]]\nid_scope = \"0ne00000001\"\ndevices = 10\n\
-                 api_version = \"2018-04-01\"\n[fleets.back_off]\nstart_spread_ms = 1\n";
-    let mut test =
-        MigrationTest::new(TestBed::configured(fleet, |config| link(config, &[A, B_DEVICE])).await);
+    let fleet = Devices::new("sim-", 10).edit(|fleet| fleet.api_version = Some("2018-04-01".to_owned()));
+    let emulator = emulator().devices(fleet).edit(|config| {
+        config.switches.dps_api_version_max = Some("2021-10-01".to_owned());
+        link(config, &[A, B_DEVICE]);
+    });
+    let mut test = MigrationTest::new(TestBed::start(emulator).await);
     test.wait_for_connected(0, 10).await;
     test.bed.assign("sim-", A, 10).await;
     test.bed.run(Command::Advance { ms: 60_000 }).await;

@@ -5,9 +5,10 @@ use berth_azure::id::EnrollmentGroupId;
 use berth_azure::{IfMatch, Secret, Unknown};
 use berth_client::v1;
 use berth_emulator::Command;
+use berth_tests::emulator::Devices;
 
 use super::MigrationTest;
-use crate::test_bed::{HOOK_SECRET, HUBS, SCOPE, TestBed, ids};
+use crate::test_bed::{HOOK_SECRET, HUBS, SCOPE, TestBed, emulator, ids};
 
 const QUOTA_FACTOR: u32 = 100;
 
@@ -32,13 +33,10 @@ async fn use_hook(bed: &TestBed) {
 impl MigrationTest {
     /// Starts a simulated fleet on the first hub, and takes that hub down.
     async fn lose_hub(is_group: bool) -> Self {
-        let group = if is_group { "enrollment_group = \"sims\"\n" } else { "" };
-        let fleet = format!(
-            "[throttle]\nfactor = {QUOTA_FACTOR}.0\n[[fleets]]\nid_scope = \"0ne00000001\"\ndevices = {}\n\
-             prefix = \"sim-\"\n{group}[fleets.back_off]\nstart_spread_ms = 1\nmax_ms = 3000\n",
-            devices()
-        );
-        let test = Self::new(TestBed::real_time(&fleet, QUOTA_FACTOR).await);
+        let fleet =
+            Devices::new("sim-", devices()).group(is_group.then_some("sims")).retries_ms(1_000, 3_000);
+        let emulator = emulator().quota_factor(QUOTA_FACTOR).devices(fleet);
+        let test = Self::new(TestBed::real_time(emulator, QUOTA_FACTOR).await);
         test.wait_for_connected(0, devices()).await;
         test.bed.assign("sim-", HUBS[0], devices()).await;
         if is_group {

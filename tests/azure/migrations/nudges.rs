@@ -4,17 +4,14 @@ use std::time::{Duration, Instant};
 
 use berth_azure::id::DeviceId;
 use berth_client::v1;
+use berth_tests::emulator::Devices;
 
 use super::MigrationTest;
-use crate::test_bed::{HUBS, TestBed, fail, ids};
-
-/// Emulator configuration for 40 simulated devices that register immediately.
-const FLEET: &str = "[[fleets]]\nid_scope = \"0ne00000001\"\ndevices = 40\nprefix = \"sim-\"\n[fleets.back_off]\n\
-                     start_spread_ms = 1\n";
+use crate::test_bed::{HUBS, TestBed, emulator, fail, ids};
 
 /// Starts a migration with the nudge in `ramp`, and waits until the simulated devices are on the target.
 async fn migrate_with_nudge(mode: v1::MigrationMode, ramp: v1::MigrationRamp) -> MigrationTest {
-    let mut test = MigrationTest::with_fleet(FLEET).await;
+    let mut test = MigrationTest::with_emulator(emulator().devices(Devices::new("sim-", 40))).await;
     // They register at the hub that is linked first.
     test.wait_for_connected(0, 40).await;
     test.bed.assign("sim-", HUBS[0], 40).await;
@@ -94,8 +91,8 @@ async fn handover_is_paced_by_target_registration_rate() {
     const FACTOR: u32 = 4;
     // An S1 hub of one unit.
     const PER_SECOND: f64 = 100.0 * FACTOR as f64 / 60.0;
-    let fleet = format!("[throttle]\nfactor = {FACTOR}.0\n{FLEET}").replace("devices = 40", "devices = 80");
-    let mut test = MigrationTest::new(TestBed::real_time(&fleet, FACTOR).await);
+    let emulator = emulator().quota_factor(FACTOR).devices(Devices::new("sim-", 80));
+    let mut test = MigrationTest::new(TestBed::real_time(emulator, FACTOR).await);
     test.wait_for_connected(0, 80).await;
     test.bed.assign("sim-", HUBS[0], 80).await;
     let ramp = v1::MigrationRamp { nudge_method: "reprovision".to_owned(), ..Default::default() };

@@ -7,9 +7,10 @@ use berth_azure::hub::Identity;
 use berth_azure::id::RegistrationId;
 use berth_client::v1;
 use berth_emulator::{Clock as _, Command, Config, Tier};
+use berth_tests::emulator::{Devices, EmulatorBuilder};
 
 use super::MigrationTest;
-use crate::test_bed::{DPS, HUBS, SCOPE, TestBed, device, fail, ids, make_queries_realistic};
+use crate::test_bed::{DPS, HUBS, SCOPE, TestBed, device, fail, ids, realistic_emulator};
 
 pub(super) const DEVICES: u32 = 300;
 /// The longest delay between two attempts of a simulated device.
@@ -22,33 +23,27 @@ const B: &str = HUBS[1];
 
 impl MigrationTest {
     /// Starts with S3 hubs, so that DPS is the limit.
-    pub(super) async fn with_large_hubs(config: &str) -> Self {
-        Self::with_large_hubs_and(config, |_| ()).await
+    pub(super) async fn with_large_hubs() -> Self {
+        Self::with_large_hubs_of(realistic_emulator()).await
     }
 
-    async fn with_large_hubs_and(config: &str, edit: fn(&mut Config)) -> Self {
-        let bed = TestBed::configured_in_real_time(config, 1, |config| {
-            edit(config);
-            make_queries_realistic(config);
-            config.hubs.iter_mut().for_each(|hub| hub.tier = Tier::S3);
-        });
-        let bed = bed.await;
+    async fn with_large_hubs_of(emulator: EmulatorBuilder) -> Self {
+        let emulator = emulator.edit(|config| config.hubs.iter_mut().for_each(|hub| hub.tier = Tier::S3));
+        let bed = TestBed::real_time(emulator, 1).await;
         for hub in [A, B] {
             bed.berth(&format!("hub update {hub} --tier S3")).await;
         }
         Self::new(bed)
     }
 
-    pub(super) async fn with_connected_devices(settings: &str) -> Self {
-        Self::with_edited_fleet(settings, |_| ()).await
+    pub(super) async fn with_connected_devices(group: Option<&str>) -> Self {
+        Self::with_edited_fleet(group, |_| ()).await
     }
 
-    pub(super) async fn with_edited_fleet(settings: &str, edit: fn(&mut Config)) -> Self {
-        let config = format!(
-            "[[fleets]]\nid_scope = \"{SCOPE}\"\ndevices = {DEVICES}\nprefix = \"unit-\"\n{settings}\n\
-             [fleets.back_off]\nstart_spread_ms = 30000\nfirst_ms = 4000\nmax_ms = {RETRY_MAX_MS}\n"
-        );
-        let mut test = Self::with_large_hubs_and(&config, edit).await;
+    pub(super) async fn with_edited_fleet(group: Option<&str>, edit: fn(&mut Config)) -> Self {
+        let fleet =
+            Devices::new("unit-", DEVICES).group(group).spread_ms(30_000).retries_ms(4_000, RETRY_MAX_MS);
+        let mut test = Self::with_large_hubs_of(realistic_emulator().devices(fleet).edit(edit)).await;
         test.step_until(async |test| test.bed.run(Command::Status).await["hubs"][0]["connected"] == DEVICES)
             .await;
         test.bed.assign("unit-", A, DEVICES).await;
@@ -56,7 +51,7 @@ impl MigrationTest {
     }
 
     pub(super) async fn with_sleeping_devices() -> Self {
-        let test = Self::with_large_hubs("").await;
+        let test = Self::with_large_hubs().await;
         test.bed.seed_and_assign("unit-", A, DEVICES).await;
         test
     }
@@ -123,7 +118,7 @@ impl MigrationTest {
 
 #[tokio::test]
 async fn handover_of_individual_enrollments_costs_three_calls() {
-    let mut test = MigrationTest::with_connected_devices("").await;
+    let mut test = MigrationTest::with_connected_devices(None).await;
     let id = RegistrationId::new("unit-000000").unwrap();
     let keys = test.bed.dps.attestation(&id).await.unwrap();
     let before = test.start_move("reprovision").await;
@@ -137,7 +132,7 @@ async fn handover_of_individual_enrollments_costs_three_calls() {
 
 #[tokio::test]
 async fn handover_of_a_group_costs_one_call_and_fits_the_quota() {
-    let mut test = MigrationTest::with_connected_devices("enrollment_group = \"meters\"").await;
+    let mut test = MigrationTest::with_connected_devices(Some("meters")).await;
     test.point("meters", B).await;
     let before = test.start_move("reprovision").await;
     let quota = test.step_until_settled(DEVICES).await * QUOTA_PER_MINUTE;
@@ -220,7 +215,7 @@ async fn lookups_follow_a_device_that_wakes_much_later() {
 
 #[tokio::test]
 async fn turns_find_a_move_that_a_lagging_query_hides() {
-    let mut test = MigrationTest::with_large_hubs("").await;
+    let mut test = MigrationTest::with_large_hubs().await;
     test.bed.seed_and_assign("unit-", A, 10).await;
     test.bed.run(Command::QueryLag { hub: B.to_owned(), ms: 1_800_000 }).await;
     test.start_move("").await;

@@ -7,11 +7,12 @@ use berth_azure::id::RegistrationId;
 use berth_client::v1;
 use berth_client::v1::{DriftClass, MigrationPhase, ReportFinding};
 use berth_emulator::Command;
+use berth_tests::emulator::Devices;
 use serde_json::json;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use super::MigrationTest;
-use crate::test_bed::{DPS, HOOK_SECRET, HUBS, SCOPE, TestBed, device, fail, ids};
+use crate::test_bed::{DPS, HOOK_SECRET, HUBS, SCOPE, TestBed, device, emulator, fail, ids};
 
 /// Prefixes of device IDs and registration IDs: different, not a legal guess, swapped, and equal.
 const KINDS: [(&str, &str); 5] = [
@@ -31,18 +32,16 @@ fn fleet() -> impl Iterator<Item = (String, String)> {
 
 /// Starts a node at a feature level, beside simulated devices on the first hub. The directory is empty.
 async fn enrolled(level: u32) -> MigrationTest {
-    enrolled_with(level, "start_spread_ms = 1").await
+    enrolled_with(level, 3).await
 }
 
-async fn enrolled_with(level: u32, back_off: &str) -> MigrationTest {
-    let mut config = "[throttle]\nfactor = 100.0\n[switches]\nquery_page_max = 4\n".to_owned();
+async fn enrolled_with(level: u32, hub_attempts: u8) -> MigrationTest {
+    let mut emulator = emulator().quota_factor(100).page_rows(4);
     for (device, id) in KINDS {
-        config += &format!(
-            "[[fleets]]\nid_scope = \"{SCOPE}\"\ndevices = {PER_KIND}\nprefix = \"{device}\"\n\
-             registration_prefix = \"{id}\"\nback_off = {{ {back_off} }}\n"
-        );
+        emulator = emulator
+            .devices(Devices::new(device, PER_KIND).registration_prefix(id).hub_attempts(hub_attempts));
     }
-    let bed = TestBed::real_time(&config, 100).await.recreate_at_level(level).await;
+    let bed = TestBed::real_time(emulator, 100).await.recreate_at_level(level).await;
     for hub in HUBS {
         bed.run(Command::QueryLag { hub: hub.to_owned(), ms: 0 }).await;
     }
@@ -126,7 +125,7 @@ async fn assert_learned(bed: &TestBed) {
 async fn sweep_learns_ids_and_reports_only_real_drift() {
     for level in [1, 2] {
         // A device without an identity would soon register again, which ends its drift.
-        let test = enrolled_with(level, "start_spread_ms = 1, hub_attempts = 255").await;
+        let test = enrolled_with(level, 255).await;
         let (bed, gone) = (&test.bed, "boiler-000001");
         assert_eq!(import(bed).await.created, u64::from(DEVICES));
         let epoch = bed.mapping("boiler-000000").await.epoch;
@@ -225,7 +224,7 @@ async fn second_enrollment_is_a_duplicate_until_the_first_is_deleted() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn sweep_adopts_seeded_devices() {
-    let bed = TestBed::start("").await;
+    let bed = TestBed::start(emulator()).await;
     let (dps, hub, prefix) = (DPS.to_owned(), HUBS[0].to_owned(), "pump@".to_owned());
     let registration_prefix = Some("sn-".to_owned());
     bed.run(Command::Seed { dps, hub, prefix, registration_prefix, first: 7, count: 1 }).await;

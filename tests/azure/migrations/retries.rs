@@ -4,13 +4,12 @@ use std::time::Duration;
 
 use berth_client::v1;
 use berth_emulator::{Behaviour, Command};
+use berth_tests::emulator::Devices;
 
 use super::MigrationTest;
-use crate::test_bed::{HUBS, TestBed, fail};
+use crate::test_bed::{HUBS, TestBed, emulator, fail};
 
 const DEVICE: &str = "sim-000000";
-const FLEET: &str = "[throttle]\nfactor = 100.0\n[[fleets]]\nid_scope = \"0ne00000001\"\ndevices = 1\n\
-                     prefix = \"sim-\"\n[fleets.back_off]\nstart_spread_ms = 1\n";
 /// Shorter than the interval between scheduled nudges, so that only a retry can meet it.
 const RETRY_WITHIN: Duration = Duration::from_secs(50);
 
@@ -21,7 +20,9 @@ fn spec() -> v1::MigrationSpec {
 
 impl MigrationTest {
     async fn with_one_device() -> Self {
-        let test = Self::new(TestBed::real_time(FLEET, 100).await);
+        let test = Self::new(
+            TestBed::real_time(emulator().quota_factor(100).devices(Devices::new("sim-", 1)), 100).await,
+        );
         test.wait_for_connected(0, 1).await;
         test.bed.assign("sim-", HUBS[0], 1).await;
         test

@@ -7,7 +7,7 @@ use crate::test_bed::{SCOPE, TestBed};
 
 #[tokio::test]
 async fn wrong_letter_case_is_fixed_by_removing_the_mapping() {
-    let bed = TestBed::realistic("").await;
+    let bed = TestBed::realistic().await;
     bed.seed("unit-", A, 1).await;
     bed.berth(&format!("device assign UNIT-000000 --hub {A} --scope {SCOPE}")).await;
     bed.finish_sweep().await;

@@ -15,7 +15,7 @@ const ID: &str = "unit-000000";
 
 /// Starts with devices of DPS that were imported without their scope.
 async fn with_imported(count: u32, registration_prefix: &str) -> TestBed {
-    let bed = TestBed::realistic("").await;
+    let bed = TestBed::realistic().await;
     bed.run(Command::Seed {
         dps: DPS.to_owned(),
         hub: A.to_owned(),
@@ -31,7 +31,7 @@ async fn with_imported(count: u32, registration_prefix: &str) -> TestBed {
 
 /// Starts with imported devices of which Azure has no trace.
 async fn with_deleted(count: u32) -> TestBed {
-    let bed = TestBed::realistic("").await;
+    let bed = TestBed::realistic().await;
     import(&bed, count).await;
     bed
 }
@@ -100,7 +100,7 @@ async fn deleted_identity_is_final_within_ten_seconds() {
 
 #[tokio::test]
 async fn report_stands_for_a_hub_without_a_credential() {
-    let bed = TestBed::realistic("").await.without_hub_credentials().await;
+    let bed = TestBed::realistic().await.without_hub_credentials().await;
     bed.seed_and_assign("unit-", A, 1).await;
     bed.pass_minutes(2, 60).await;
     bed.delete_identities(&[ID.to_owned()], A).await;
@@ -124,7 +124,7 @@ async fn refused_dps_key_proves_no_absence() {
 
 #[tokio::test]
 async fn absence_that_only_reports_show_is_cached_briefly() {
-    let bed = TestBed::realistic("").await.without_hub_credentials().await;
+    let bed = TestBed::realistic().await.without_hub_credentials().await;
     bed.seed_and_assign("unit-", A, 1).await;
     for _ in 0..6 {
         bed.pass_minutes(2, 60).await;
@@ -171,7 +171,7 @@ async fn identity_at_an_unlinked_hub_prevents_a_proof() {
 
 #[tokio::test]
 async fn device_that_never_had_a_hub_is_awaited_while_dps_is_down() {
-    let bed = TestBed::realistic("").await;
+    let bed = TestBed::realistic().await;
     bed.berth(&format!("device assign {ID} --scope {SCOPE}")).await;
     bed.seed("unit-", A, 1).await;
     bed.connect(ID, A).await;

@@ -2,9 +2,8 @@
 
 use std::time::Duration;
 
-use berth_azure::IfMatch;
-use berth_azure::Secret;
 use berth_azure::dps::{Attestation, IndividualEnrollment};
+use berth_azure::{IfMatch, Secret};
 use berth_emulator::Clock as _;
 use berth_proto::v1::MigrationPhase;
 
@@ -14,7 +13,7 @@ use crate::{KEY, OTHER_KEY};
 
 #[tokio::test]
 async fn copies_of_enrollments_in_a_second_scope_cost_few_calls() {
-    let bed = TestBed::realistic("").await;
+    let bed = TestBed::realistic().await;
     bed.seed("unit-", A, 2_000).await;
     bed.finish_sweep().await;
     bed.add_second_scope().await;

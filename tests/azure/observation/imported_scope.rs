@@ -53,7 +53,7 @@ async fn device_that_has_since_been_enrolled_keeps_its_scope() {
 
 #[tokio::test]
 async fn removal_needs_feature_level_10() {
-    let bed = TestBed::realistic("").await.recreate_at_level(9).await;
+    let bed = TestBed::realistic().await.recreate_at_level(9).await;
     import_till(&bed).await;
     assert!(bed.try_berth(ADOPT_ALL).await.1.contains("feature level 10"));
     assert_eq!(bed.mapping(TILL).await.scope, SCOPE);

@@ -2,9 +2,10 @@
 
 use berth_emulator::Command;
 use berth_proto::v1::{MigrationPhase, ReportFinding};
+use berth_tests::emulator::Devices;
 
 use super::{A, B, fleet_size, some};
-use crate::test_bed::{SCOPE, TestBed, fail, ids};
+use crate::test_bed::{SCOPE, TestBed, fail, ids, realistic_emulator};
 
 /// Starts a handover of a pointed group, whose second wave waits for the operator.
 async fn with_canary() -> TestBed {
@@ -99,7 +100,7 @@ async fn later_registration_overrides_a_confirmed_cut_over() {
 
 #[tokio::test]
 async fn member_that_is_enrolled_late_starts_within_five_minutes() {
-    let bed = TestBed::realistic("").await;
+    let bed = TestBed::realistic().await;
     bed.assign("unit-", A, 1).await;
     bed.berth(&format!("migrate create --from {A} --to {B} --automatic")).await;
     bed.pass_minutes(30, 20).await;
@@ -110,8 +111,8 @@ async fn member_that_is_enrolled_late_starts_within_five_minutes() {
 
 #[tokio::test]
 async fn answered_nudges_confirm_a_move_that_queries_hide() {
-    let fleet = format!("[[fleets]]\nid_scope = \"{SCOPE}\"\ndevices = 150\nprefix = \"unit-\"\n");
-    let bed = TestBed::realistic(&fleet).await;
+    let fleet = Devices::new("unit-", 150).spread_ms(60_000);
+    let bed = TestBed::real_time(realistic_emulator().devices(fleet), 1).await;
     bed.within(10, async || bed.run(Command::Status).await["hubs"][0]["connected"] == 150).await;
     bed.assign("unit-", A, 150).await;
     bed.run(Command::QueryLag { hub: B.to_owned(), ms: 1_800_000 }).await;

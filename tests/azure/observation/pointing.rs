@@ -4,11 +4,12 @@ use berth_azure::IfMatch;
 use berth_azure::dps::{AllocationPolicy, Attestation, IndividualEnrollment};
 use berth_emulator::Command;
 use berth_proto::v1::MigrationPhase;
+use berth_tests::emulator::Devices;
 use serde_json::json;
 
 use super::{A, B, fleet_size, printed_commands};
 use crate::KEY;
-use crate::test_bed::{DPS, HUBS, SCOPE, TestBed};
+use crate::test_bed::{DPS, HUBS, SCOPE, TestBed, realistic_emulator};
 
 const C: &str = HUBS[2];
 
@@ -156,14 +157,12 @@ async fn plan_points_no_group_for_a_device_that_dps_lacks() {
 #[tokio::test]
 async fn new_leader_names_every_group_of_a_hub_and_no_other() {
     let groups = Vec::from_iter((0..12).map(|no| format!("g{no:02}")));
-    let mut fleet = "[throttle]\nenabled = false\n".to_owned();
+    let mut emulator = realistic_emulator().without_quotas();
     let size = fleet_size() / 12;
     for group in &groups {
-        fleet += &format!(
-            "[[fleets]]\nid_scope = \"{SCOPE}\"\ndevices = {size}\nprefix = \"{group}-\"\nenrollment_group = \"{group}\"\nback_off.start_spread_ms = 1\n"
-        );
+        emulator = emulator.devices(Devices::new(&format!("{group}-"), size).group(group.as_str()));
     }
-    let bed = TestBed::realistic(&fleet).await;
+    let bed = TestBed::real_time(emulator, 1).await;
     bed.within(10, async || bed.run(Command::Status).await["hubs"][0]["connected"] == size * 12).await;
     for (index, group) in groups.iter().enumerate() {
         let hub = if index < 10 { A } else { C };

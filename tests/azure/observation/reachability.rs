@@ -8,7 +8,7 @@ use berth_tests::process::eventually;
 use serde_json::json;
 
 use super::{A, B};
-use crate::test_bed::{DPS, SCOPE, TestBed, device, fail, ids};
+use crate::test_bed::{DPS, SCOPE, TestBed, device, emulator, fail, ids};
 
 const ID: &str = "unit-000000";
 
@@ -79,7 +79,7 @@ async fn diagnosis_follows_the_life_of_a_device() {
 
 #[tokio::test]
 async fn missing_device_without_dps_is_not_told_to_register() {
-    let bed = TestBed::realistic("").await;
+    let bed = TestBed::realistic().await;
     bed.berth(&format!("device assign {ID} --hub {A} --create")).await;
     assert_diagnosis(&bed, "NO_IDENTITY", "moved or deleted").await;
     bed.stop().await;
@@ -87,7 +87,7 @@ async fn missing_device_without_dps_is_not_told_to_register() {
 
 #[tokio::test]
 async fn member_of_a_group_without_a_record_needs_no_enrollment() {
-    let bed = TestBed::realistic("").await;
+    let bed = TestBed::realistic().await;
     bed.create_group().await;
     bed.register_by_group(ID).await;
     bed.finish_sweep().await;
@@ -157,7 +157,8 @@ async fn explanation_makes_no_azure_call() {
 async fn hub_in_a_failover_is_down() {
     for code in [401_001, 403_001, 404_012] {
         let bed =
-            TestBed::configured_in_real_time("", 1, |config| config.switches.hub_outage_code = code).await;
+            TestBed::configured_in_real_time(emulator(), 1, |config| config.switches.hub_outage_code = code)
+                .await;
         bed.seed_and_assign("unit-", A, 1).await;
         set_outage(&bed, A, true).await;
         bed.pass_minutes(2, 5).await;

@@ -99,7 +99,7 @@ async fn offline_hub_retires_no_device() {
 
 #[tokio::test]
 async fn device_that_an_operator_expects_keeps_its_hub() {
-    let bed = TestBed::realistic("").await;
+    let bed = TestBed::realistic().await;
     bed.assign("unit-", A, 1).await;
     bed.finish_sweep().await;
     assert_eq!(status(&bed).await, v1::MappingStatus::Assigned);

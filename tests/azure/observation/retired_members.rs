@@ -137,7 +137,7 @@ async fn second_completion_gives_up_a_retired_device() {
 
 #[tokio::test]
 async fn move_omits_a_retired_device_at_feature_level_8() {
-    let bed = TestBed::realistic("").await.recreate_at_level(8).await;
+    let bed = TestBed::realistic().await.recreate_at_level(8).await;
     bed.seed("unit-", A, 2).await;
     bed.finish_sweep().await;
     bed.delete_identities(&[RETIRED.to_owned()], A).await;

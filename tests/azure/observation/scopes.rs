@@ -56,7 +56,7 @@ async fn first_load_takes_the_newest_registration() {
 
 #[tokio::test]
 async fn first_load_ignores_an_older_registration() {
-    let bed = TestBed::realistic("").await;
+    let bed = TestBed::realistic().await;
     bed.add_second_scope().await;
     register_in_second_scope(&bed, B, 10).await;
     bed.clock.advance(Duration::from_secs(5));
@@ -130,7 +130,7 @@ async fn hub_that_cannot_be_read_loses_no_device_to_another_scope() {
 
 #[tokio::test]
 async fn sweep_gives_an_imported_device_its_scope() {
-    let individual = TestBed::realistic("").await;
+    let individual = TestBed::realistic().await;
     individual.seed("unit-", A, 1).await;
     for bed in [individual, TestBed::with_unknown_group(1).await] {
         bed.assign_in("", "unit-", A, 1).await;
@@ -142,7 +142,7 @@ async fn sweep_gives_an_imported_device_its_scope() {
 
 #[tokio::test]
 async fn report_finds_a_device_that_has_no_scope() {
-    let bed = TestBed::realistic("").await;
+    let bed = TestBed::realistic().await;
     bed.assign_in("", "unit-", A, 1).await;
     bed.pass_minutes(1, 60).await;
     bed.seed("unit-", B, 1).await;
@@ -153,7 +153,7 @@ async fn report_finds_a_device_that_has_no_scope() {
 
 #[tokio::test]
 async fn report_shows_the_drift_of_a_staged_member_that_has_no_scope() {
-    let bed = TestBed::realistic("").await;
+    let bed = TestBed::realistic().await;
     bed.assign_in("", "unit-", A, 1).await;
     bed.berth(&format!("scope update {SCOPE} --repair enforce")).await;
     bed.berth(&format!("migrate create {ID} --to {}", HUBS[2])).await;
@@ -165,7 +165,7 @@ async fn report_shows_the_drift_of_a_staged_member_that_has_no_scope() {
 
 #[tokio::test]
 async fn adoption_takes_a_registration_id_from_another_mapping() {
-    let bed = TestBed::realistic("").await;
+    let bed = TestBed::realistic().await;
     bed.berth(&format!("device assign old --hub {A} --scope {SCOPE} --registration-id {ID}")).await;
     bed.seed("unit-", B, 1).await;
     bed.finish_sweep().await;
@@ -178,7 +178,7 @@ async fn adoption_takes_a_registration_id_from_another_mapping() {
 
 /// Starts with a retired device that registered at the second hub through the second scope, before it was mapped.
 async fn with_old_test_registration() -> TestBed {
-    let bed = TestBed::realistic("").await;
+    let bed = TestBed::realistic().await;
     bed.add_second_scope().await;
     register_in_second_scope(&bed, B, 1).await;
     bed.clock.advance(Duration::from_hours(2));

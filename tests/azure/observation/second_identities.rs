@@ -17,7 +17,7 @@ async fn drift_after_sweep(bed: &TestBed) -> Vec<DriftClass> {
 
 #[tokio::test]
 async fn rollback_does_not_hide_the_copy_of_a_revoked_device() {
-    let bed = TestBed::realistic("").await;
+    let bed = TestBed::realistic().await;
     bed.create_group().await;
     bed.register_by_group(ID).await;
     bed.finish_sweep().await;

@@ -8,7 +8,7 @@ use berth_proto::v1::{ReportFinding, SweepState};
 use berth_tests::process::eventually;
 
 use super::{A, B};
-use crate::test_bed::{DPS, HUBS, SCOPE, SECOND_DPS, SECOND_SCOPE, SILENT_DPS, TestBed, fail, ids};
+use crate::test_bed::{DPS, HUBS, SCOPE, SECOND_DPS, SECOND_SCOPE, SILENT_DPS, TestBed, emulator, fail, ids};
 
 /// The hub of the healthy stamp. The other hubs are in the sick one.
 const HEALTHY: &str = HUBS[3];
@@ -33,7 +33,7 @@ impl TestBed {
 
     /// Adds the healthy stamp. It has its own scope, and the first scope links it too if `shares_scope`.
     async fn with_healthy_stamp(shares_scope: bool) -> Self {
-        let bed = Self::realistic("").await;
+        let bed = Self::realistic().await;
         let first: &[&str] = if shares_scope { &[A, B, HEALTHY] } else { &[A, B] };
         let hub = v1::DesiredHub {
             name: HEALTHY.to_owned(),
@@ -203,7 +203,7 @@ async fn sweep_gives_up_on_a_dps_that_hangs() {
 
 #[tokio::test]
 async fn sweep_waits_for_a_dps_that_has_answered_another_listing() {
-    let bed = TestBed::start("").await;
+    let bed = TestBed::start(emulator()).await;
     bed.seed_and_assign("known-", A, 10).await;
     // The retries take over five minutes.
     bed.run(fail("dps.group.query", 503, None, 6)).await;

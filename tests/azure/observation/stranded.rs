@@ -7,7 +7,7 @@ use berth_proto::v1::MigrationPhase;
 
 use super::{A, B};
 use crate::app::{Answer, Operation};
-use crate::test_bed::{HUBS, SCOPE, TestBed, device};
+use crate::test_bed::{HUBS, SCOPE, TestBed, device, realistic_emulator};
 use crate::{KEY, gateway};
 
 const SLEEPER: &str = "group-sleeper";
@@ -17,7 +17,7 @@ const UNSWEPT: &str = "unswept-000000";
 const DEVICES: [&str; 3] = [SLEEPER, FIXED, UNSWEPT];
 
 async fn with_fleet() -> TestBed {
-    let bed = TestBed::realistic("[throttle]\nenabled = false\n").await;
+    let bed = TestBed::real_time(realistic_emulator().without_quotas(), 1).await;
     bed.create_group().await;
     bed.register_by_group(SLEEPER).await;
     bed.finish_sweep().await;
@@ -97,7 +97,7 @@ async fn forgetting_the_evacuation_makes_the_answers_final() {
 
 #[tokio::test]
 async fn offline_standby_leaves_a_deletion_final() {
-    let bed = TestBed::realistic("").await;
+    let bed = TestBed::realistic().await;
     let standby = HUBS[2];
     bed.berth(&format!("hub offline {standby}")).await;
     bed.berth(&format!("device assign {FIXED} --hub {A} --create")).await;

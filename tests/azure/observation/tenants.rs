@@ -12,7 +12,7 @@ const MOVE: &str = "--label tenant=cora --to stamp:t --route cora";
 impl TestBed {
     /// Starts with two devices of the tenant, and one other device on each stamp.
     async fn with_tenant() -> Self {
-        let bed = Self::realistic("").await;
+        let bed = Self::realistic().await;
         bed.berth("stamp create t").await;
         bed.berth(&format!("hub create {D} --stamp t")).await;
         bed.berth(&format!("scope update {SCOPE} --linked-hub {A} --linked-hub {D}")).await;

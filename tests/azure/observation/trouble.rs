@@ -66,7 +66,7 @@ async fn repeated_evacuation_watches_the_first() {
 
 #[tokio::test]
 async fn empty_drift_list_warns_until_the_leader_has_swept() {
-    let bed = TestBed::realistic("").await;
+    let bed = TestBed::realistic().await;
     assert!(bed.berth("reconcile drift --json").await.contains("has not swept"));
     bed.finish_sweep().await;
     assert_eq!(bed.berth("reconcile drift --json").await, "[]\n");

@@ -48,7 +48,7 @@ async fn call_late_evacuee(source_verb: &str) {
 
 #[tokio::test]
 async fn early_call_does_not_block_a_new_device() {
-    let bed = TestBed::realistic("").await;
+    let bed = TestBed::realistic().await;
     bed.berth(&format!("scope update {SCOPE} --read-through true")).await;
     assert_eq!(bed.invoke_within(ID, 10).await.answer(), Answer::NotFound);
     bed.seed("unit-", A, 1).await;

@@ -12,7 +12,7 @@ const PUMP: &str = "pump";
 
 /// Starts with a mapped device that is connected to the first hub, and has a copy on the second.
 async fn with_copy() -> TestBed {
-    let bed = TestBed::realistic("").await;
+    let bed = TestBed::realistic().await;
     for hub in [A, B] {
         bed.create_identities(&[PUMP.to_owned()], hub).await;
     }
@@ -138,7 +138,7 @@ async fn disabled_mapping_does_not_follow_a_copy() {
 
 #[tokio::test]
 async fn waiting_members_cost_few_reads_and_a_late_one_is_found() {
-    let bed = TestBed::realistic("").await;
+    let bed = TestBed::realistic().await;
     let pumps = Vec::from_iter(ids("pump-", 150));
     for hub in [A, B] {
         bed.create_identities(&pumps, hub).await;

@@ -11,6 +11,7 @@ use berth_azure::{DeviceKey, IfMatch, Secret, SharedKey, Unknown};
 use berth_client::{Client, v1};
 use berth_emulator::{Command, Config, Tier};
 use berth_tests::azure::{Azure, DPS, HOOK_CODE, SCOPE};
+use berth_tests::emulator::Devices;
 use berth_tests::history::{Device, Hub, OpKind};
 use berth_tests::load::{self, device_id, hub_name, hub_number};
 use futures_util::future::join_all;
@@ -20,7 +21,7 @@ use super::cluster::{AZURE, OPERATOR, PATIENCE, Sim};
 use super::moves::NUDGE;
 use super::record::Invariant;
 use super::relays::{HOOK, balance_hook};
-use crate::test_bed::{ARM_TOKEN, PROFILE, device};
+use crate::test_bed::{ARM_TOKEN, device};
 use crate::{KEY, OTHER_KEY};
 
 /// The members of the moves. They start at the first of [`FLEET_HUBS`].
@@ -39,8 +40,6 @@ pub const GROUP: &str = "meters";
 const STILL_HUB: Hub = 3;
 pub const SLEEPER: &str = "still-000000";
 pub const DELETED: &str = "still-000001";
-const BACK_OFF: &str =
-    "[fleets.back_off]\nstart_spread_ms = 100\nfirst_ms = 500\nmax_ms = 2000\nhub_attempts = 1";
 /// The interval at which the test notes the hubs of the devices.
 const OBSERVATION_INTERVAL: Duration = Duration::from_millis(40);
 
@@ -50,19 +49,13 @@ pub fn device_number(id: &str) -> Option<Device> {
 }
 
 pub async fn start_azure(traits: Vec<Trait>) -> Azure {
-    let group =
-        if traits.contains(&Trait::Group) { format!("enrollment_group = {GROUP:?}") } else { String::new() };
-    let tables = format!(
-        "[[bearers]]\ntoken = {ARM_TOKEN:?}\n{PROFILE}[[fleets]]\nid_scope = {SCOPE:?}\ndevices = {}\n{group}\n{BACK_OFF}",
-        AWAKE.len()
-    );
-    let edit = |config: &mut Config| {
-        config.finishes_abandoned_calls = true;
-        config.dps[0].retry_after_s = 1;
-        // A hub's queue outlasts the fault `throttle`. One S1 unit would then create an identity a minute.
-        config.hubs.iter_mut().for_each(|hub| (hub.tier, hub.units) = (Tier::S3, 2));
-    };
-    let azure = Azure::configured(&load::hubs(), &tables, edit).await;
+    let group = traits.contains(&Trait::Group).then_some(GROUP);
+    let fleet = Devices::new("sim-", AWAKE.len() as u32).group(group);
+    let fleet = fleet.spread_ms(100).retries_ms(500, 2_000).hub_attempts(1);
+    let emulator = berth_tests::azure::emulator(&load::hubs()).bearer(ARM_TOKEN).traffic_manager();
+    // A hub's queue outlasts the fault `throttle`. One S1 unit would then create an identity a minute.
+    let emulator = emulator.edit(|config| config.hubs.iter_mut().for_each(|hub| (hub.tier, hub.units) = (Tier::S3, 2)));
+    let azure = Azure::start_with(emulator.late_writes().quick_polls().devices(fleet)).await;
     azure.wait_until(|status| status["hubs"][0]["connected"] == AWAKE.len()).await;
     let asleep = ("sim-", FLEET_HUBS.start, AWAKE.len() as u32, ASLEEP.len() as u32);
     for (prefix, hub, first, count) in [asleep, ("still-", STILL_HUB, 0, 2)] {

@@ -12,9 +12,10 @@ use berth_client::v1;
 use berth_client::v1::{DriftClass, MappingStatus, SweepState};
 use berth_core::EvidenceSource;
 use berth_emulator::{Clock, Command};
+use berth_tests::emulator::{Devices, EmulatorBuilder};
 
 use super::throttling;
-use crate::test_bed::{DPS, HUBS, SCOPE, SWEEP_TIMEOUT, TestBed, device, fail};
+use crate::test_bed::{DPS, HUBS, SCOPE, SWEEP_TIMEOUT, TestBed, device, emulator, fail};
 
 const DEVICES: u32 = 3_000;
 /// Enough devices to tell a query for each from none.
@@ -24,22 +25,13 @@ const QUERY_LAG: Duration = Duration::from_millis(1_400);
 const FIRST: &str = "d-000000";
 const FIRST_ID: &str = "reg-000000";
 
-async fn start(fleet: &str) -> TestBed {
-    let bed = TestBed::configured(fleet, |config| {
-        config.switches.query_page_max = 100;
-        config.throttle.enabled = false;
-        config.hubs.iter_mut().for_each(|hub| hub.query_lag_ms = QUERY_LAG.as_millis() as u64);
-    });
-    bed.await
+fn lagging_emulator() -> EmulatorBuilder {
+    emulator().page_rows(100).without_quotas().query_lag_ms(QUERY_LAG.as_millis() as u64)
 }
 
 /// Starts with devices of an enrollment group on the first hub.
 async fn group(count: u32) -> TestBed {
-    let fleet = format!(
-        "[[fleets]]\nid_scope = \"{SCOPE}\"\ndevices = {count}\nprefix = \"d-\"\nenrollment_group = \"fleet\"\n\
-         [fleets.back_off]\nstart_spread_ms = 1\n"
-    );
-    let bed = start(&fleet).await;
+    let bed = TestBed::start(lagging_emulator().devices(Devices::new("d-", count).group("fleet"))).await;
     let connected = async {
         while bed.run(Command::Status).await["hubs"][0]["connected"] != count {
             tokio::time::sleep(Duration::from_millis(20)).await;
@@ -51,7 +43,7 @@ async fn group(count: u32) -> TestBed {
 
 /// Starts with individually enrolled devices on the first hub. Their registration IDs differ from their device IDs.
 async fn individuals(count: u32) -> TestBed {
-    let bed = start("").await;
+    let bed = TestBed::start(lagging_emulator()).await;
     seed(&bed, 0, count).await;
     bed
 }

@@ -6,7 +6,11 @@ use std::path::Path;
 use std::process::{Child, ChildStderr, Command as Process, Stdio};
 use std::sync::Arc;
 
-use berth_emulator::{Command, Config, Emulator, RunningEmulator, SystemRandomness, WallClock};
+use berth_emulator::{
+    Allocation, Command, Config, Emulator, PolicyConfig, RunningEmulator, SystemRandomness, WallClock,
+};
+pub use berth_tests::emulator::KEY;
+use berth_tests::emulator::{EmulatorBuilder, policy};
 use berth_tests::node::NodeBuilder;
 use parking_lot::Mutex;
 use rustix::process::{Pid, Signal, kill_process};
@@ -20,8 +24,6 @@ use tokio_rustls::rustls::pki_types::PrivateKeyDer;
 
 use crate::{CommandOutput, berth_at};
 
-/// The documented test vector, bytes 0 to 31.
-pub const KEY: &str = "AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8=";
 pub const TOKEN: &str = "canary-token";
 pub const DPS_RIGHTS: [&str; 4] =
     ["EnrollmentRead", "EnrollmentWrite", "RegistrationStatusRead", "RegistrationStatusWrite"];
@@ -105,10 +107,10 @@ pub fn run_all(cases: &[Case]) {
 }
 
 /// Returns the policy `all`, and for each right a policy of that name that lacks it.
-fn policies(rights: &[&str]) -> Value {
+fn policies(rights: &[&str]) -> Vec<PolicyConfig> {
     let without = |name: &&str| {
         let others: Vec<_> = rights.iter().filter(|right| *right != name).collect();
-        json!({ "name": name, "primary_key": KEY, "rights": others })
+        policy(name, serde_json::from_value(json!(others)).unwrap())
     };
     rights.iter().chain(&["all"]).map(without).collect()
 }
@@ -143,20 +145,14 @@ impl Site {
     async fn start(no: usize, case: &Case, tls: &TlsAcceptor, dir: &Arc<Path>) -> Self {
         let (scope, dps) = (format!("0ne{no}"), format!("dps{no}.azure-devices-provisioning.net"));
         let hubs = ["a", "b"].map(|name| format!("{name}{no}.azure-devices.net"));
-        let config = json!({
-            "listen_http": "127.0.0.1:0",
-            "throttle": { "enabled": false },
-            "bearers": [{ "token": TOKEN }],
-            "hubs": hubs.each_ref().map(|host| json!({ "host": host, "policies": policies(&HUB_RIGHTS) })),
-            "dps": [{
-                "id_scope": scope, "host": dps, "assigning_ms": 0, "retry_after_s": 1, "policies": policies(&DPS_RIGHTS),
-                "hubs": hubs.each_ref().map(|host| json!({ "host": host })),
-            }],
-        });
-        let mut config = serde_json::from_value(config).unwrap();
-        (case.configure)(&mut config);
         let emulator =
-            Emulator::start(config, Arc::new(WallClock::new()), Arc::new(SystemRandomness)).await.unwrap();
+            EmulatorBuilder::new(&hubs).dps(&scope, &dps).bearer(TOKEN).without_quotas().quick_polls();
+        let emulator = emulator.edit(|config| {
+            config.hubs.iter_mut().for_each(|hub| hub.policies = policies(&HUB_RIGHTS));
+            config.dps[0].policies = policies(&DPS_RIGHTS);
+            config.dps[0].allocation = Allocation::default();
+        });
+        let emulator = emulator.edit(case.configure).start(WallClock::new()).await;
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let (proxy, requests) = (listener.local_addr().unwrap(), Traffic::default());
         tokio::spawn(serve_proxy(

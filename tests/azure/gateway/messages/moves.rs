@@ -6,7 +6,7 @@ use futures_util::future::TryJoinAll;
 
 use super::*;
 use crate::gateway::settings;
-use crate::test_bed::{DPS, TestBed};
+use crate::test_bed::{DPS, TestBed, emulator};
 
 const DEVICES: u32 = 20;
 const A: &str = HUBS[0];
@@ -70,7 +70,7 @@ async fn send_before_arrival(bed: &TestBed, sender: &mut NumberedSender, hub: &'
 
 #[tokio::test(flavor = "multi_thread")]
 async fn thousand_sends_follow_handover_cut_over_and_rollback() {
-    let bed = TestBed::real_time("", 100).await;
+    let bed = TestBed::real_time(emulator(), 100).await;
     bed.run(Command::Throttle { enabled: false, factor: 1.0 }).await;
     // The latency keeps messages in flight during each change.
     bed.run(Command::Latency { operation: SEND.to_owned(), ms: 10 }).await;

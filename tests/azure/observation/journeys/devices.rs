@@ -6,7 +6,7 @@ use berth_azure::{DeviceKey, IfMatch, Secret, SharedKey};
 use berth_emulator::{Assignment, Command};
 
 use super::{A, B};
-use crate::test_bed::{SCOPE, TestBed, device, make_queries_realistic};
+use crate::test_bed::{SCOPE, TestBed, device, realistic_emulator};
 use crate::{KEY, OTHER_KEY};
 
 /// With these quotas, no budget decides a line.
@@ -72,8 +72,7 @@ pub struct Journey {
 impl Journey {
     /// Starts with all devices on the first hub, and an empty directory.
     pub async fn start(name: &'static str) -> Self {
-        let throttle = "[throttle]\nenabled = false\n";
-        let bed = TestBed::configured_in_real_time(throttle, QUOTA_FACTOR, make_queries_realistic).await;
+        let bed = TestBed::real_time(realistic_emulator().without_quotas(), QUOTA_FACTOR).await;
         let mut journey = Self { name, bed, devices: DEVICES, is_source_lost: false, lines: String::new() };
         journey.bed.create_group().await;
         for device in DEVICES {

@@ -45,7 +45,7 @@ pub fn device(hub: usize, nth: usize) -> usize {
 
 impl World {
     pub async fn start(binary: &str) -> Self {
-        let azure = Azure::start_with(&HUBS.map(str::to_owned), "[[bearers]]\ntoken = 'app'\n").await;
+        let azure = Azure::start_with(berth_tests::azure::emulator(&HUBS).bearer("app")).await;
         let emulator = azure.running().http_address().unwrap();
         let relay = Relay::start(emulator).await;
         let mut hubs = HUBS.map(|hub| (hub, emulator));
