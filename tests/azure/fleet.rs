@@ -3,8 +3,7 @@
 //! It models nothing of Berth. Each case runs a real node, real commands and a real `Resolver`, and the emulator is the
 //! judge. A case is a list of random steps. The test then ends all outages and migrations, and checks the invariants.
 //!
-//! `BERTH_RUNS=N` runs N seeds, starting at `BERTH_SEED`. The first failure is shrunk to one line. Add that line to
-//! `fleet/kept.txt`.
+//! [`berth_tests::seeds`] runs the cases.
 
 mod answers;
 mod azure;
@@ -22,134 +21,112 @@ mod steps;
 mod without_dps;
 mod world;
 
-use std::collections::BTreeSet;
-use std::panic::AssertUnwindSafe;
-use std::sync::OnceLock;
-use std::sync::atomic::{AtomicUsize, Ordering};
-
+use berth_tests::seeds::{Model, catch, check_kept, check_random, run_all};
 use clap::ValueEnum;
-use futures_util::FutureExt;
 use proptest::strategy::ValueTree;
 
 use self::case::{Case, Kind};
 use self::checks::Invariant;
 use self::world::{Fleet, Report};
 
-const RUNS: u64 = 40;
-/// With this many cases, each kind of step succeeds at least once.
-const COVERING_RUNS: u64 = 120;
-/// Cases spend much of their time waiting for the node to rest.
-const THREADS: usize = 6;
-
 #[test]
 fn random_cases_keep_the_invariants() {
-    let number = |name| std::env::var(name).ok().map(|text| text.parse::<u64>().unwrap());
-    let first = number("BERTH_SEED").unwrap_or(0);
-    let runs = number("BERTH_RUNS").unwrap_or(RUNS);
-    let seeds = Vec::from_iter(first..first + runs);
-    let reports = run_all(&Vec::from_iter(seeds.iter().map(|seed| case::generate(*seed).current())));
-
-    if let [report] = &reports[..] {
-        println!("{report}");
-    }
-
-    let commands: usize = reports.iter().map(|report| report.commands).sum();
-    let refusals: usize = reports.iter().map(|report| report.refusals).sum();
-    let count = |kind| reports.iter().filter(|report| report.succeeded.contains(kind)).count();
-    println!("{refusals} of {commands} commands were refused. Cases in which each kind of step succeeded:");
-    println!("{:?}", Vec::from_iter(Kind::value_variants().iter().map(|kind| (kind, count(kind)))));
-
-    let failures =
-        Vec::from_iter(seeds.iter().zip(&reports).filter(|(_, report)| report.violation.is_some()));
-    for (seed, report) in &failures {
-        println!("seed {seed}: {}\n{report}", case::generate(**seed).current());
-    }
-    if let Some((seed, report)) = failures.first() {
-        assert!(
-            runs <= COVERING_RUNS,
-            "{} of {runs} seeds failed; run one alone to shrink it",
-            failures.len()
-        );
-        let (case, report) = shrink(**seed, report);
-        panic!("{} of {runs} seeds failed. Seed {seed} shrinks to:\n{case}\n{report}", failures.len());
-    }
-
-    if runs >= COVERING_RUNS {
-        assert!(refusals * 3 < commands, "too many commands were refused");
-        let unused = BTreeSet::from_iter(Kind::value_variants().iter().filter(|kind| count(kind) == 0));
-        assert!(unused.is_empty(), "these kinds of step never succeeded: {unused:?}");
-    }
+    check_random::<Case>();
 }
 
 #[test]
 fn kept_cases_keep_the_invariants() {
-    let text = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/azure/fleet/kept.txt")).unwrap();
-    let lines = text.lines().filter(|line| !line.is_empty() && !line.starts_with('#'));
-    let cases = Vec::from_iter(lines.map(Case::parse));
-    let reports = cases.iter().zip(run_all(&cases));
-    let failures = reports.filter(|(_, report)| report.violation.is_some());
-    let failures = Vec::from_iter(failures.map(|(case, report)| format!("{case}\n{report}")));
-    assert!(failures.is_empty(), "{}", failures.join("\n\n"));
+    check_kept::<Case>(include_str!("fleet/kept.txt"));
 }
 
-/// Returns one report for each case, in order. Except in a long run, no case starts after a failure.
-fn run_all(cases: &[Case]) -> Vec<Report> {
-    let stops_early = cases.len() as u64 <= COVERING_RUNS;
-    let next = AtomicUsize::new(0);
-    let reports = Vec::from_iter(cases.iter().map(|_| OnceLock::new()));
-    let work = || {
-        loop {
-            let index = next.fetch_add(1, Ordering::Relaxed);
-            let Some(case) = cases.get(index) else { return };
-            let report: &Report = reports[index].get_or_init(|| run(case));
-            if stops_early && report.violation.is_some() {
-                next.store(cases.len(), Ordering::Relaxed);
-            }
-        }
-    };
-    std::thread::scope(|scope| (0..THREADS).for_each(|_| drop(scope.spawn(work))));
-    reports.into_iter().map(|report| report.into_inner().unwrap_or_default()).collect()
-}
+impl Model for Case {
+    type Report = Report;
 
-/// The node, the emulator and the test share one thread, so a busy machine delays them all alike.
-fn run(case: &Case) -> Report {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-    let case = AssertUnwindSafe(Box::pin(async {
-        let fleet = Fleet::start(&case.traits).await;
-        let mut fleet = Box::pin(fleet.take(&case.steps)).await;
-        fleet.end().await;
-        fleet.stop().await
-    }));
-    runtime.block_on(case.catch_unwind()).unwrap_or_else(|panic| {
-        let problem = panic.downcast::<String>().map_or_else(|_| "a panic".to_owned(), |text| *text);
-        Report {
+    const TEST: &str = "fleet::random";
+    const RUNS: u64 = 40;
+    const COVERING_RUNS: u64 = 120;
+
+    /// Cases spend much of their time waiting for the node to rest.
+    fn threads() -> usize {
+        6
+    }
+
+    fn generate(seed: u64) -> Self {
+        case::generate(seed).current()
+    }
+
+    fn parse(line: &str) -> Self {
+        Self::parse(line)
+    }
+
+    /// The node, the emulator and the test share one thread, so a busy machine delays them all alike.
+    fn run(&self) -> Report {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+        let case = Box::pin(async {
+            let fleet = Fleet::start(&self.traits).await;
+            let mut fleet = Box::pin(fleet.take(&self.steps)).await;
+            fleet.end().await;
+            fleet.stop().await
+        });
+        catch(|| runtime.block_on(case)).unwrap_or_else(|problem| Report {
             events: vec![problem.clone()],
             violation: Some((Invariant::NothingFails, problem)),
             ..Report::default()
+        })
+    }
+
+    fn has_failed(report: &Report) -> bool {
+        report.violation.is_some()
+    }
+
+    /// Timing is not replayed, so each case gets two tries.
+    fn shrink(seed: u64, failure: &Report) -> (Self, Report) {
+        let invariant = |report: &Report| report.violation.as_ref().map(|(invariant, _)| *invariant);
+        let mut tree = case::generate(seed);
+        let mut smallest = (tree.current(), failure.clone());
+        let mut has_next = tree.simplify();
+        while has_next {
+            let case = tree.current();
+            if case == smallest.0 {
+                has_next = tree.simplify();
+                continue;
+            }
+            let reports = run_all(&[case.clone(), case.clone()]);
+            match reports.into_iter().find(|report| invariant(report) == invariant(failure)) {
+                Some(report) => {
+                    smallest = (case, report);
+                    has_next = tree.simplify();
+                }
+                None => has_next = tree.complicate(),
+            }
         }
-    })
+        smallest
+    }
+
+    fn summarize(_: &[u64], reports: &[Report]) -> String {
+        let (refusals, commands) = count_refusals(reports);
+        let events = if let [report] = reports { report.to_string() } else { String::new() };
+        let successes = count_successes(reports);
+        format!(
+            "{events}{refusals} of {commands} commands were refused. Cases in which each kind of step succeeded:\n{successes:?}"
+        )
+    }
+
+    fn check_coverage(reports: &[Report]) {
+        let (refusals, commands) = count_refusals(reports);
+        assert!(refusals * 3 < commands, "too many commands were refused");
+        let unused = Vec::from_iter(count_successes(reports).into_iter().filter(|(_, cases)| *cases == 0));
+        assert!(unused.is_empty(), "these kinds of step never succeeded: {unused:?}");
+    }
 }
 
-/// Drops the steps and traits that a failure does not need. Timing is not replayed, so each case gets two tries.
-fn shrink(seed: u64, failure: &Report) -> (Case, Report) {
-    let invariant = |report: &Report| report.violation.as_ref().map(|(invariant, _)| *invariant);
-    let mut tree = case::generate(seed);
-    let mut smallest = (tree.current(), failure.clone());
-    let mut has_next = tree.simplify();
-    while has_next {
-        let case = tree.current();
-        if case == smallest.0 {
-            has_next = tree.simplify();
-            continue;
-        }
-        let reports = run_all(&[case.clone(), case.clone()]);
-        match reports.into_iter().find(|report| invariant(report) == invariant(failure)) {
-            Some(report) => {
-                smallest = (case, report);
-                has_next = tree.simplify();
-            }
-            None => has_next = tree.complicate(),
-        }
-    }
-    smallest
+/// Returns the number of refused commands, and that of all commands.
+fn count_refusals(reports: &[Report]) -> (usize, usize) {
+    let refusals = reports.iter().map(|report| report.refusals).sum();
+    (refusals, reports.iter().map(|report| report.commands).sum())
+}
+
+fn count_successes(reports: &[Report]) -> Vec<(Kind, usize)> {
+    let count = |kind| reports.iter().filter(|report| report.succeeded.contains(kind)).count();
+    Kind::value_variants().iter().map(|kind| (*kind, count(kind))).collect()
 }

@@ -2,8 +2,7 @@
 //!
 //! A case is a list of moves and faults. The test then ends all faults and migrations, and checks the invariants.
 //!
-//! `BERTH_RUNS=N` runs N seeds, starting at `BERTH_SEED`. The first failure is shrunk to one line, which `BERTH_CASE`
-//! replays. Add that line to `sim/kept.txt`. `BERTH_LOG=debug` prints the logs of all processes.
+//! [`berth_tests::seeds`] runs the cases. `BERTH_LOG=debug` prints the logs of all processes.
 
 mod apps;
 mod callers;
@@ -21,58 +20,20 @@ mod relays;
 mod watcher;
 mod wire;
 
-use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::OnceLock;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use berth_tests::seeds::{Model, catch, check_kept, check_random, run_all};
 
 use self::case::Case;
 use self::cluster::Sim;
 use self::record::{Invariant, Record, Report};
 
-const RUNS: u64 = 8;
-/// With this many cases, a run must reach everything that `coverage` counts.
-const COVERING_RUNS: u64 = 100;
-
 #[test]
 fn random_cases_keep_the_invariants() {
-    let number = |name| {
-        let text = std::env::var(name).ok()?;
-        Some(text.parse::<u64>().unwrap_or_else(|_| panic!("{name} is `{text}`; set it to a whole number")))
-    };
-    let (first, runs) = (number("BERTH_SEED").unwrap_or(0), number("BERTH_RUNS").unwrap_or(RUNS));
-    assert!(runs > 0, "BERTH_RUNS is 0; set it to at least 1");
-    let given = std::env::var("BERTH_CASE").ok().map(|line| vec![Case::parse(&line)]);
-    let cases = given.clone().unwrap_or_else(|| (first..first + runs).map(Case::generate).collect());
-    let reports = run_all(&cases);
-    // One call keeps the lines of other tests out.
-    let lines =
-        cases.iter().zip(&reports).map(|(case, report)| format!("\nseed {}: {}", case.seed, report.summary));
-    println!("{}", String::from_iter(lines));
-    println!("cases in each state: {:?}", coverage::count(&reports));
-
-    let failures =
-        Vec::from_iter(cases.iter().zip(&reports).filter(|(_, report)| report.violation.is_some()));
-    failures.iter().for_each(|(case, _)| println!("failed: BERTH_CASE='{case}'"));
-    if let Some(&(case, report)) = failures.first() {
-        let (case, report) =
-            if given.is_some() { (case.clone(), report.clone()) } else { shrink(case, report) };
-        panic!("{} of {} cases failed. {}", failures.len(), cases.len(), describe_failure(&case, &report));
-    }
-    if given.is_some() {
-        println!("{}", reports[0]);
-    } else if runs >= COVERING_RUNS {
-        coverage::check(&reports);
-    }
+    check_random::<Case>();
 }
 
 #[test]
 fn kept_cases_keep_the_invariants() {
-    let lines =
-        include_str!("sim/kept.txt").lines().filter(|line| !line.is_empty() && !line.starts_with('#'));
-    let cases = Vec::from_iter(lines.map(Case::parse));
-    let failures = cases.iter().zip(run_all(&cases)).filter(|(_, report)| report.violation.is_some());
-    let failures = Vec::from_iter(failures.map(|(case, report)| describe_failure(case, &report)));
-    assert!(failures.is_empty(), "{}", failures.join("\n\n"));
+    check_kept::<Case>(include_str!("sim/kept.txt"));
 }
 
 #[test]
@@ -87,57 +48,69 @@ fn seed_decides_the_history() {
     assert_ne!(reports[0].history, reports[2].history);
 }
 
-fn describe_failure(case: &Case, report: &Report) -> String {
-    let command = "cargo test --workspace --test azure sim::random -- --nocapture";
-    let caveat =
-        if berth_sim::IS_DETERMINISTIC { "" } else { " RUSTFLAGS is set, so this run may not repeat." };
-    format!(
-        "Seed {}:\n{report}Replay it with this command.{caveat}\nBERTH_CASE='{case}' {command}",
-        case.seed
-    )
-}
+impl Model for Case {
+    type Report = Report;
 
-/// Returns one report for each case, in order.
-fn run_all(cases: &[Case]) -> Vec<Report> {
-    let next = AtomicUsize::new(0);
-    let reports = Vec::from_iter(cases.iter().map(|_| OnceLock::new()));
-    let work = || {
-        loop {
-            let index = next.fetch_add(1, Ordering::Relaxed);
-            let Some(case) = cases.get(index) else { return };
-            reports[index].get_or_init(|| run(case));
-        }
-    };
-    // A case waits for its disks for about half of its time.
-    let threads = 2 * std::thread::available_parallelism().unwrap().get();
-    std::thread::scope(|scope| (0..threads).for_each(|_| drop(scope.spawn(work))));
-    reports.into_iter().map(|report| report.into_inner().unwrap()).collect()
-}
+    const TEST: &str = "sim::random";
+    const RUNS: u64 = 8;
+    const COVERING_RUNS: u64 = 100;
 
-fn run(case: &Case) -> Report {
-    let _logs = std::env::var("BERTH_LOG").ok().map(|filter| record::print_logs(&filter));
-    let record = Record::default();
-    let run = AssertUnwindSafe(|| {
-        let mut sim = Sim::start(case, record.clone());
-        sim.take_steps(&case.steps);
-        sim.end();
-    });
-    if let Err(panic) = catch_unwind(run) {
-        let problem = panic.downcast::<String>().map_or_else(|_| "a task panicked".to_owned(), |text| *text);
-        record.violate(Invariant::NothingFails, problem);
+    /// A case waits for its disks for about half of its time.
+    fn threads() -> usize {
+        2 * std::thread::available_parallelism().unwrap().get()
     }
-    record.into_report()
-}
 
-/// Drops the steps and traits that a failure does not need.
-fn shrink(case: &Case, failure: &Report) -> (Case, Report) {
-    let mut smallest = (case.clone(), failure.clone());
-    loop {
-        let candidates = smallest.0.without_one_part();
-        let reports = run_all(&candidates);
-        match candidates.into_iter().zip(reports).find(|(_, report)| report.violation == failure.violation) {
-            Some(smaller) => smallest = smaller,
-            None => return smallest,
+    fn generate(seed: u64) -> Self {
+        Self::generate(seed)
+    }
+
+    fn parse(line: &str) -> Self {
+        Self::parse(line)
+    }
+
+    fn run(&self) -> Report {
+        let _logs = std::env::var("BERTH_LOG").ok().map(|filter| record::print_logs(&filter));
+        let record = Record::default();
+        let result = catch(|| {
+            let mut sim = Sim::start(self, record.clone());
+            sim.take_steps(&self.steps);
+            sim.end();
+        });
+        if let Err(problem) = result {
+            record.violate(Invariant::NothingFails, problem);
         }
+        record.into_report()
+    }
+
+    fn has_failed(report: &Report) -> bool {
+        report.violation.is_some()
+    }
+
+    fn shrink(seed: u64, failure: &Report) -> (Self, Report) {
+        let mut smallest = (Self::generate(seed), failure.clone());
+        loop {
+            let candidates = smallest.0.without_one_part();
+            let reports = run_all(&candidates);
+            match candidates
+                .into_iter()
+                .zip(reports)
+                .find(|(_, report)| report.violation == failure.violation)
+            {
+                Some(smaller) => smallest = smaller,
+                None => return smallest,
+            }
+        }
+    }
+
+    fn summarize(seeds: &[u64], reports: &[Report]) -> String {
+        let lines =
+            seeds.iter().zip(reports).map(|(seed, report)| format!("\nseed {seed}: {}", report.summary));
+        let caveat =
+            if berth_sim::IS_DETERMINISTIC { "" } else { "\nRUSTFLAGS is set, so a case may not repeat." };
+        format!("{}\ncases in each state: {:?}{caveat}", String::from_iter(lines), coverage::count(reports))
+    }
+
+    fn check_coverage(reports: &[Report]) {
+        coverage::check(reports);
     }
 }

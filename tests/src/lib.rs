@@ -12,4 +12,5 @@ pub mod load;
 pub mod migration_steps;
 pub mod node;
 pub mod process;
+pub mod seeds;
 pub mod strategies;
