@@ -1,4 +1,4 @@
-//! Checks that the pages in `docs/reference` match their sources. Set `BERTH_UPDATE_DOCS=1` to rewrite them.
+//! Checks that the pages in `docs/reference` match their sources. Set `INSTA_UPDATE=always` to rewrite them.
 
 mod grpc;
 
@@ -10,7 +10,7 @@ use berth_server::config::{Config, Settings};
 use berth_server::metrics::Metrics;
 use clap::{Arg, Command};
 
-const UPDATE: &str = "BERTH_UPDATE_DOCS=1 cargo test --workspace --test commands reference::";
+const UPDATE: &str = "INSTA_UPDATE=always cargo test --workspace --test commands reference::";
 
 fn repo_path(path: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(path)
@@ -24,7 +24,7 @@ fn check_page(name: &str, title: &str, body: &str) {
 
 fn check_file(name: &str, page: &str) {
     let path = repo_path("docs/reference").join(name);
-    if std::env::var("BERTH_UPDATE_DOCS").is_ok_and(|value| value == "1") {
+    if berth_tests::updates_records() {
         fs::create_dir_all(path.parent().unwrap()).unwrap();
         fs::write(path, page).unwrap();
         return;

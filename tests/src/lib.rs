@@ -14,3 +14,8 @@ pub mod node;
 pub mod process;
 pub mod seeds;
 pub mod strategies;
+
+/// Returns true if tests should rewrite their records and generated pages. insta reads the same variable.
+pub fn updates_records() -> bool {
+    std::env::var("INSTA_UPDATE").is_ok_and(|value| value == "always")
+}

@@ -1,7 +1,7 @@
 //! Checks the schema of every message, enum and service, including those without golden bytes.
 //!
 //! `shape.txt` has one line per field, enum value and method. Changing or removing a line breaks
-//! compatibility between versions. To record additions, run `BERTH_ACCEPT=1 cargo test --workspace --test
+//! compatibility between versions. To record additions, run `INSTA_UPDATE=always cargo test --workspace --test
 //! promises wire::`. A public message gains a field only if it is `#[non_exhaustive]`, because a struct literal in a
 //! user's program would no longer compile.
 
@@ -38,14 +38,14 @@ fn fields_keep_their_numbers_and_types() {
          RPC instead, with its messages in a file that tests/protogen lists as extensible"
     );
     let added = lines(current.difference(&recorded).collect());
-    if std::env::var_os("BERTH_ACCEPT").is_some() {
+    if berth_tests::updates_records() {
         let text: String = current.iter().map(|line| format!("{line}\n")).collect();
         return std::fs::write(&file, text).unwrap();
     }
     assert!(
         added.is_empty(),
         "these definitions are new:{added}\nIf they are final, record them in {} with\n  \
-         BERTH_ACCEPT=1 cargo test --workspace --test promises wire::",
+         INSTA_UPDATE=always cargo test --workspace --test promises wire::",
         file.display()
     );
 }
