@@ -26,6 +26,8 @@ use berth_reconcile::AuthorityError;
 use tonic::Code;
 
 use crate::{HUB_1, HUB_2, HUB_3, apply, assignment};
+use berth_consensus::raft::Clock as _;
+use berth_tests::clock::START_MS;
 use test_bed::{TestBed, assigned, hub_of, negative_of};
 
 #[tokio::test(flavor = "multi_thread")]
@@ -113,7 +115,7 @@ async fn newer_registration_is_adopted_and_older_is_pending() {
     let epoch = bed.enroll("d-1", HUB_1).await;
     bed.clock.advance(Duration::from_secs(600));
     // One registration predates the mapping. The other is newer, but within the clock skew margin.
-    let start = bed.clock.start_ms();
+    let start = START_MS;
     for updated in [start - 1, start + 59_000] {
         bed.authority.set_registration("d-1", Ok(Some(assigned("d-1", HUB_2, Some(updated)))));
         let pending = bed.report("d-1", HUB_1, epoch, HubObservation::NotFound).await.unwrap();
@@ -259,7 +261,7 @@ async fn move_to_offline_hub_is_adopted_only_if_the_hub_has_the_identity() {
     ] {
         let epoch = bed.enroll(device, HUB_1).await;
         bed.clock.advance(Duration::from_secs(120));
-        bed.authority.set_registration(device, Ok(Some(assigned(device, HUB_2, Some(bed.clock.now())))));
+        bed.authority.set_registration(device, Ok(Some(assigned(device, HUB_2, Some(bed.clock.now_ms())))));
         bed.authority.set_identity(device, identity);
         let response = bed.report(device, HUB_1, epoch, HubObservation::NotFound).await.unwrap();
         assert_eq!((response.finding(), response.drift(), hub_of(&response)), expected, "{response:?}");
@@ -281,7 +283,7 @@ async fn device_keeps_its_hub_unless_the_registry_lacks_it() {
         bed.clock.advance(Duration::from_secs(120));
         let failed = ObservedRegistration::Failed {
             code: None,
-            updated: Some(berth_core::Timestamp(bed.clock.now())),
+            updated: Some(berth_core::Timestamp(bed.clock.now_ms())),
         };
         bed.authority.set_registration(
             device,
@@ -382,7 +384,7 @@ async fn concurrent_write_wins_over_query_result() {
     let mut bed = TestBed::start().await;
     let epoch = bed.enroll("d-1", HUB_1).await;
     bed.clock.advance(Duration::from_secs(600));
-    let updated = bed.clock.now() - 1_000;
+    let updated = bed.clock.now_ms() - 1_000;
     bed.authority.set_registration("d-1", Ok(Some(assigned("d-1", HUB_2, Some(updated)))));
     bed.authority.hold();
     let (mut lookups, request) = (bed.server.lookups.clone(), bed.request("d-1", HUB_1, epoch));

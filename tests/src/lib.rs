@@ -4,6 +4,7 @@
 #![allow(clippy::print_stdout, clippy::print_stderr, reason = "tests print their seed and measurements")]
 
 pub mod azure;
+pub mod clock;
 pub mod emulator;
 pub mod history;
 #[path = "../../crates/auth/src/token/mock.rs"]

@@ -7,6 +7,7 @@ use berth_proto::v1;
 use berth_proto::v1::device_service_client::DeviceServiceClient;
 use berth_proto::v1::reconcile_service_client::ReconcileServiceClient;
 use berth_proto::v1::{DriftEnd, DriftResolution, ReportFinding};
+use berth_tests::clock::START_MS;
 use tonic::Code;
 use tonic::transport::Channel;
 
@@ -31,7 +32,7 @@ async fn new_leader_delays_azure_writes() {
     let mut bed = TestBed::start().await;
     let mut client = reconcile_client(&bed.server.node);
     bed.enroll("d-1", HUB_1).await;
-    let before = bed.clock.start_ms() - 1;
+    let before = START_MS - 1;
     bed.authority.set_registration("d-1", Ok(Some(assigned("d-1", HUB_2, Some(before)))));
     let device = v1::ReconcileDeviceRequest { device_id: "d-1".to_owned() };
     let response = client.reconcile_device(device).await.unwrap().into_inner();

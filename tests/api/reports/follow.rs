@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use berth_consensus::raft::Clock as _;
 use berth_core::reconcile::{ObservedIdentity, ObservedRegistration};
 use berth_proto::v1::HubObservation::{self, NotFound, Offline, Unspecified};
 use berth_proto::v1::follow_response::Next;
@@ -72,7 +73,7 @@ async fn assign(cluster: &TestCluster, hub: &str) {
 async fn assignment_is_followed_without_a_second_call_to_the_old_hub() {
     let bed = with_registration(ObservedRegistration::Assigning).await;
     let mut step = fail(&bed.server.node, NotFound).await;
-    bed.authority.set_registration(ID, Ok(Some(assigned(ID, HUB_2, Some(bed.clock.now())))));
+    bed.authority.set_registration(ID, Ok(Some(assigned(ID, HUB_2, Some(bed.clock.now_ms())))));
     bed.authority.set_identity(ID, Ok(ObservedIdentity::Enabled));
     for _ in 0..3 {
         assert_eq!(step.next, Some(Next::WaitMs(250)));

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use berth_consensus::raft::Clock as _;
 use berth_core::reconcile::ObservedRegistration;
 use berth_core::{RegistrationId, Scope};
 use berth_proto::convert::Consistency;
@@ -122,7 +123,7 @@ async fn node_restarts_after_crash_during_query() {
     let mut bed = TestBed::start().await;
     let epoch = bed.enroll("d-1", HUB_1).await;
     bed.clock.advance(Duration::from_secs(600));
-    let updated = bed.clock.now() - 1_000;
+    let updated = bed.clock.now_ms() - 1_000;
     bed.authority.set_registration("d-1", Ok(Some(assigned("d-1", HUB_2, Some(updated)))));
     bed.authority.hold();
     let (mut lookups, request) = (bed.server.lookups.clone(), bed.request("d-1", HUB_1, epoch));

@@ -18,6 +18,7 @@ use berth_proto::v1::HubObservation;
 use berth_reconcile::{Authority, AuthorityError};
 use berth_server::config::Settings;
 use berth_server::run::Dependencies;
+use berth_tests::clock::ManualClock;
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use proptest::prelude::*;
@@ -26,7 +27,7 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 
 use super::read_through::lookup_request;
-use super::test_bed::{ManualClock, SCOPE, request, topology};
+use super::test_bed::{SCOPE, request, topology};
 use crate::{HUB_1, HUB_2, TestNode, apply, assignment};
 
 const DEVICES: [&str; 3] = ["d-0", "d-1", "d-2"];
@@ -135,7 +136,7 @@ impl ModelAuthority {
     async fn dps<T>(&self, id: &str, respond: impl FnOnce(DpsState, u64) -> T) -> Result<T, AuthorityError> {
         let key = (self.incarnation, id.to_owned());
         let response = {
-            let (mut azure, now) = (self.azure.lock(), self.clock.now());
+            let (mut azure, now) = (self.azure.lock(), self.clock.now_ms());
             azure.calls.entry(self.incarnation).or_default().push(now);
             if azure.throttled_until.get(&self.incarnation).is_some_and(|until| now < *until) {
                 azure.violations.push(format!("DPS was called at {now}, during a Retry-After period"));
@@ -162,7 +163,7 @@ impl ModelAuthority {
             *in_flight -= 1;
         }
         if let Err(AuthorityError::Throttled { retry_after: Some(wait), .. }) = &response {
-            let until = self.clock.now() + u64::try_from(wait.as_millis()).unwrap();
+            let until = self.clock.now_ms() + u64::try_from(wait.as_millis()).unwrap();
             let throttled_until = azure.announced_until.entry(self.incarnation).or_default();
             *throttled_until = until.max(*throttled_until);
         }
@@ -229,11 +230,11 @@ struct Simulation {
 
 impl Simulation {
     async fn start() -> Self {
-        let (clock, paused) = (ManualClock::new(), watch::Sender::new(false));
+        let (clock, paused) = (ManualClock::default(), watch::Sender::new(false));
         let device = |id: &&str| {
             let state = AzureDevice {
                 record: DpsState::None,
-                updated: clock.now(),
+                updated: clock.now_ms(),
                 identity: ObservedIdentity::Enabled,
             };
             ((*id).to_owned(), state)
@@ -258,7 +259,7 @@ impl Simulation {
     }
 
     async fn run_step(mut self, step: Step) -> Self {
-        let now = self.clock.now();
+        let now = self.clock.now_ms();
         match step {
             Step::Register(device, hub) => {
                 self.assigned_hubs.insert((device, HUBS[hub].to_owned()));

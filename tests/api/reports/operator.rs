@@ -2,12 +2,14 @@
 
 use std::time::Duration;
 
+use berth_consensus::raft::Clock as _;
 use berth_core::reconcile::{ObservedIdentity, ObservedRegistration};
 use berth_proto::error::ApiError;
 use berth_proto::v1;
 use berth_proto::v1::reconcile_service_client::ReconcileServiceClient;
 use berth_proto::v1::{DriftClass, DriftEnd, DriftResolution, HubObservation, ReportFinding};
 use berth_reconcile::AuthorityError;
+use berth_tests::clock::START_MS;
 use tonic::Code;
 use tonic::transport::Channel;
 
@@ -49,7 +51,7 @@ impl OperatorTest {
     /// Maps a device to the first hub while an older registration names the second. Returns its epoch.
     async fn add_pending_drift(&mut self, id: &str) -> u64 {
         let epoch = self.bed.enroll(id, HUB_1).await;
-        let before = self.bed.clock.start_ms() - 1;
+        let before = START_MS - 1;
         self.bed.authority.set_registration(id, Ok(Some(assigned(id, HUB_2, Some(before)))));
         let response = self.reconcile(id).await.unwrap();
         assert_eq!(
@@ -137,7 +139,7 @@ async fn drift_is_listed_by_page_class_and_scope() {
     }
     let ids: Vec<_> = records.iter().map(|drift| drift.device_id.as_str()).collect();
     assert_eq!(ids, ["d-1", "d-2", "d-3", "d-4", "d-5", "e-1"]);
-    let (first, since) = (&records[0], i64::try_from(test.bed.clock.start_ms() / 1_000).unwrap());
+    let (first, since) = (&records[0], i64::try_from(START_MS / 1_000).unwrap());
     assert_eq!((first.since.unwrap().seconds, first.scope.as_str()), (since, SCOPE));
     let (ours, theirs) = (first.ours.as_ref().unwrap(), first.theirs.as_ref().unwrap());
     assert_eq!((ours.hub.as_str(), theirs.hub.as_str()), (HUB_1, HUB_2));
@@ -176,7 +178,7 @@ async fn operator_adopts_pending_drift() {
         test.resolve(v1::ResolveDriftRequest { validate_only: true, ..adopt("d-1") }).await.unwrap();
     assert_eq!((dry_run.end(), dry_run.epoch), (DriftEnd::Adopted, epoch + 1));
     assert_eq!(test.bed.server.get("d-1").await.unwrap().hub, HUB_1, "a dry run must not write");
-    let id = uuid::Builder::from_unix_timestamp_millis(test.bed.clock.now(), &[7; 10]).into_uuid();
+    let id = uuid::Builder::from_unix_timestamp_millis(test.bed.clock.now_ms(), &[7; 10]).into_uuid();
     let request = v1::ResolveDriftRequest {
         request_id: id.to_string(),
         reason: "moved back".to_owned(),
@@ -205,7 +207,7 @@ async fn adopt_verifies_the_drift_again() {
     for n in 1..=4 {
         test.add_pending_drift(&format!("d-{n}")).await;
     }
-    let before = test.bed.clock.start_ms() - 1;
+    let before = START_MS - 1;
     let authority = test.bed.authority.clone();
     // DPS now agrees for `d-1`, names a third hub for `d-2`, and fails for `d-3`.
     authority.set_registration("d-1", Ok(Some(assigned("d-1", HUB_1, None))));
@@ -280,7 +282,7 @@ async fn budget_shows_remaining_operations_and_backoff() {
     test.bed.authority.set_registration("d-1", Err(throttled));
     test.reconcile("d-1").await.unwrap();
     let closed = budget(&mut test, by_scope).await.budgets.remove(0);
-    let until = i64::try_from(test.bed.clock.now() / 1_000 + 30).unwrap();
+    let until = i64::try_from(test.bed.clock.now_ms() / 1_000 + 30).unwrap();
     assert_eq!((closed.left, closed.closed_until.unwrap().seconds), (0, until));
     let by_hub = v1::GetBudgetRequest { hub: HUB_1.to_owned(), ..Default::default() };
     let hub = budget(&mut test, by_hub).await.budgets.remove(0);

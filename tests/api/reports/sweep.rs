@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use berth_consensus::raft::Clock as _;
 use berth_core::reconcile::{ObservedIdentity, ObservedRegistration};
 use berth_core::{Assign, Command, EvidenceSource, Origin, Precondition, Proposal, Status};
 use berth_proto::error::ApiError;
@@ -255,7 +256,7 @@ async fn concurrent_and_invalid_sweeps_are_rejected() {
     test.add_consistent("d-1", HUB_1).await;
     test.bed.authority.hold();
     let id =
-        uuid::Builder::from_unix_timestamp_millis(test.bed.clock.now(), &[7; 10]).into_uuid().to_string();
+        uuid::Builder::from_unix_timestamp_millis(test.bed.clock.now_ms(), &[7; 10]).into_uuid().to_string();
     let request = v1::StartSweepRequest { request_id: id, scope: SCOPE.to_owned(), ..Default::default() };
     let first = test.start_sweep(request.clone()).await.unwrap().sweep.unwrap();
     test.bed.authority.wait_for_calls(1).await;

@@ -13,6 +13,7 @@ use berth_proto::v1::reconcile_service_client::ReconcileServiceClient;
 use berth_proto::v1::report_response::Result as ReportOutcome;
 use berth_server::config::{AzureSettings, Settings};
 use berth_server::run::{Dependencies, Node};
+use berth_tests::clock::ManualClock;
 use berth_tests::node::RunningNode;
 use berth_tests::process::eventually;
 use futures_util::future::BoxFuture;
@@ -23,54 +24,6 @@ use super::mock_authority::MockAuthority;
 use crate::{HUB_1, HUB_2, TestNode, apply, assignment, initial_topology};
 
 pub const SCOPE: &str = "0ne00000001";
-
-/// A clock that moves only on `advance` or `sleep`.
-#[derive(Clone)]
-pub struct ManualClock {
-    now: Arc<AtomicU64>,
-    start_ms: u64,
-    created: Instant,
-}
-
-impl ManualClock {
-    pub fn new() -> Self {
-        let start_ms = 1_700_000_000_000;
-        Self { now: Arc::new(AtomicU64::new(start_ms)), start_ms, created: Instant::now() }
-    }
-
-    pub fn start_ms(&self) -> u64 {
-        self.start_ms
-    }
-
-    pub fn now(&self) -> u64 {
-        self.now.load(Ordering::SeqCst)
-    }
-
-    pub fn advance(&self, by: Duration) {
-        self.now.fetch_add(u64::try_from(by.as_millis()).unwrap(), Ordering::SeqCst);
-    }
-}
-
-impl Clock for ManualClock {
-    fn now_ms(&self) -> u64 {
-        self.now()
-    }
-
-    fn monotonic(&self) -> Duration {
-        Duration::from_millis(self.now())
-    }
-
-    /// Stands still, so a call waits for as long as a test holds Azure's answer.
-    fn instant(&self) -> Instant {
-        self.created
-    }
-
-    /// Advances the clock instead of waiting.
-    fn sleep(&self, time: Duration) -> BoxFuture<'_, ()> {
-        self.advance(time);
-        Box::pin(tokio::task::yield_now())
-    }
-}
 
 /// A topology with a read-through scope, and S3 hubs so that hub budgets do not limit tests.
 pub fn topology() -> v1::DesiredTopology {
@@ -118,7 +71,7 @@ pub struct TestBed {
 
 impl TestBed {
     pub async fn start() -> Self {
-        let (clock, authority) = (ManualClock::new(), MockAuthority::new());
+        let (clock, authority) = (ManualClock::default(), MockAuthority::new());
         let injected = Dependencies {
             clock: Arc::new(clock.clone()),
             authority: Some(Arc::new(authority.clone())),

@@ -46,12 +46,12 @@ const TRIES_MAX: u32 = 20;
 
 /// Wall time changes only through `set`. Monotonic time runs normally, and `advance` skips it forward.
 #[derive(Clone, Default)]
-struct ManualClock {
+struct JumpingClock {
     ms: Arc<AtomicU64>,
     offset_ms: Arc<AtomicU64>,
 }
 
-impl ManualClock {
+impl JumpingClock {
     fn set(&self, ms: u64) {
         self.ms.store(ms, Ordering::SeqCst);
     }
@@ -61,7 +61,7 @@ impl ManualClock {
     }
 }
 
-impl Clock for ManualClock {
+impl Clock for JumpingClock {
     fn now_ms(&self) -> u64 {
         self.ms.load(Ordering::SeqCst)
     }
@@ -74,7 +74,7 @@ impl Clock for ManualClock {
 struct NodeCluster {
     nodes: Vec<Node>,
     peers: Vec<(String, String)>,
-    clock: ManualClock,
+    clock: JumpingClock,
     cuts: LinkFaults,
     dirs: Vec<TempDir>,
 }
@@ -86,7 +86,7 @@ impl NodeCluster {
 
     /// Starts three nodes that support feature levels up to `feature_level`.
     async fn bootstrap_at(feature_level: u32) -> Self {
-        let clock = ManualClock::default();
+        let clock = JumpingClock::default();
         clock.set(START_MS);
         let cuts = LinkFaults::default();
         let peers: Vec<(String, String)> = (1..=3).map(|n| (format!("n{n}"), free_address())).collect();

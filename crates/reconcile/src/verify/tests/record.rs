@@ -5,6 +5,8 @@
 mod azure;
 mod case;
 mod cases;
+#[path = "../../../../../tests/src/clock.rs"]
+mod clock;
 mod directory;
 mod line;
 mod stage;

@@ -14,7 +14,7 @@ use parking_lot::Mutex;
 use serde_json::{Value, from_value, json};
 
 use super::case::{Case, Dps, Fault, HUBS, Hub, Identity, Record, SCOPES};
-use super::stage::ManualClock;
+use super::clock::ManualClock;
 use crate::azure::authority::{
     Authority, AuthorityFuture, EnrollmentRecord, RegistrationRecord, observe_identity,
 };

@@ -13,6 +13,7 @@ use tokio::time::Instant;
 
 use super::azure::{Script, ScriptedAzure};
 use super::case::{B, Budget, C, Case, HUBS, Listed, Mapped, SCOPES, Trigger};
+use super::clock::ManualClock;
 use super::{directory, line};
 use crate::azure::gate::{Gate, Priority};
 use crate::directory::directory_side;
@@ -27,42 +28,6 @@ const MINUTE: Duration = Duration::from_secs(60);
 /// The answer while the destination of a member lacks its twin.
 const AWAITS_TWIN: &str = "Enrolling, for 250ms";
 
-/// A clock that moves only when it is told to, or when a task sleeps.
-pub(super) struct ManualClock {
-    now_ms: AtomicU64,
-    instant: Mutex<Instant>,
-}
-
-impl ManualClock {
-    fn advance(&self, time: Duration) {
-        self.now_ms.fetch_add(time.as_millis() as u64, Ordering::SeqCst);
-    }
-
-    /// Lets the time limits of up to `time` end.
-    pub(super) fn expire(&self, time: Duration) {
-        *self.instant.lock() += time;
-    }
-}
-
-impl Clock for ManualClock {
-    fn now_ms(&self) -> u64 {
-        self.now_ms.load(Ordering::SeqCst)
-    }
-
-    fn monotonic(&self) -> Duration {
-        Duration::from_millis(self.now_ms())
-    }
-
-    fn instant(&self) -> Instant {
-        *self.instant.lock()
-    }
-
-    fn sleep(&self, time: Duration) -> BoxFuture<'_, ()> {
-        self.advance(time);
-        Box::pin(tokio::task::yield_now())
-    }
-}
-
 pub(super) struct Stage {
     bed: TestBed,
     clock: Arc<ManualClock>,
@@ -71,8 +36,7 @@ pub(super) struct Stage {
 
 impl Stage {
     pub(super) async fn start() -> Self {
-        let clock =
-            Arc::new(ManualClock { now_ms: 1_700_000_000_000.into(), instant: Instant::now().into() });
+        let clock = Arc::new(ManualClock::default());
         let bed = TestBed::empty(clock.clone()).await;
         let azure = Arc::new(ScriptedAzure::new(bed.dir.path(), clock.clone()));
         Self { bed, clock, azure }
