@@ -260,7 +260,6 @@ impl MigrationTest {
 
     pub(super) async fn stop(self) {
         assert_eq!(self.bed.throttled(), 0, "Azure throttled a call");
-        self.bed.node.directory().newest().recount().unwrap();
         self.bed.stop().await;
     }
 }

@@ -20,6 +20,7 @@ mod relays;
 mod watcher;
 mod wire;
 
+use berth_tests::final_check::{FinalCheck, expect_errors};
 use berth_tests::seeds::{Model, catch, check_kept, check_random, run_all};
 
 use self::case::Case;
@@ -72,9 +73,14 @@ impl Model for Case {
         let _logs = std::env::var("BERTH_LOG").ok().map(|filter| record::print_logs(&filter));
         let record = Record::default();
         let result = catch(|| {
+            let _expected = expect_errors(&["NO_QUORUM"]);
+            let check = FinalCheck::begin();
             let mut sim = Sim::start(self, record.clone());
             sim.take_steps(&self.steps);
             sim.end();
+            for node in (0..3).filter_map(|index| sim.node(index)) {
+                check.end(&node.directory().newest());
+            }
         });
         if let Err(problem) = result {
             record.violate(Invariant::NothingFails, problem);

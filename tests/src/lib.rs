@@ -6,6 +6,7 @@
 pub mod azure;
 pub mod clock;
 pub mod emulator;
+pub mod final_check;
 pub mod history;
 #[path = "../../crates/auth/src/token/mock.rs"]
 pub mod issuer;

@@ -21,6 +21,7 @@ use tokio::runtime::Runtime;
 use tokio::time::timeout;
 use tonic::transport::Channel;
 
+use crate::final_check::FinalCheck;
 use crate::process::{WAIT_TIMEOUT, eventually};
 
 /// Describes a node. By default it is named `n1`, listens on free ports and has a temporary data directory.
@@ -57,6 +58,7 @@ impl NodeBuilder {
                 address.get_or_insert_with(|| "127.0.0.1:0".to_owned());
             }
             let config = || Config::from_settings(settings.clone()).unwrap();
+            let check = FinalCheck::begin();
             // A node that was halted in this process can still have a thread that holds its log.
             let started = eventually(|| async {
                 match Node::start(config(), self.dependencies.clone()).await {
@@ -65,7 +67,7 @@ impl NodeBuilder {
                 }
             });
             let node = started.await.expect("the log stays locked").unwrap();
-            let running = RunningNode { node, builder: self };
+            let running = RunningNode { node: Some(node), check, builder: self };
             running.wait_until_ready().await;
             running
         })
@@ -102,9 +104,10 @@ impl NodeBuilder {
     }
 }
 
-/// A node and its data directory.
+/// A node and its data directory. The [`FinalCheck`] runs when it stops, or is dropped.
 pub struct RunningNode {
-    node: Node,
+    node: Option<Node>,
+    check: FinalCheck,
     builder: NodeBuilder,
 }
 
@@ -112,7 +115,15 @@ impl Deref for RunningNode {
     type Target = Node;
 
     fn deref(&self) -> &Node {
-        &self.node
+        self.node.as_ref().unwrap()
+    }
+}
+
+impl Drop for RunningNode {
+    fn drop(&mut self) {
+        if let Some(node) = &self.node {
+            self.check.end(&node.directory().newest());
+        }
     }
 }
 
@@ -155,17 +166,20 @@ impl RunningNode {
 
     /// Stops the node gracefully. The result can start it again on the same data.
     pub fn shutdown(self) -> BoxFuture<'static, NodeBuilder> {
-        Box::pin(async move {
-            self.node.shutdown().await;
-            self.builder
-        })
+        self.stop_with(|node| Box::pin(node.shutdown()))
     }
 
     /// Stops the node as a crash would. The result can start it again on the same data.
     pub fn halt(self) -> BoxFuture<'static, NodeBuilder> {
+        self.stop_with(|node| Box::pin(node.halt()))
+    }
+
+    fn stop_with(mut self, stop: fn(Node) -> BoxFuture<'static, ()>) -> BoxFuture<'static, NodeBuilder> {
         Box::pin(async move {
-            self.node.halt().await;
-            self.builder
+            let state = self.directory().newest();
+            stop(self.node.take().unwrap()).await;
+            self.check.end(&state);
+            self.builder.clone()
         })
     }
 }

@@ -1,7 +1,7 @@
 //! Runs a cluster of `berth server` processes that tests can kill, pause and restart.
 //!
 //! Each cluster has its own loopback address (127.x.y.z), so its fixed ports do not conflict with other tests
-//! or outgoing connections. Dropping a cluster kills its processes, also during a panic.
+//! or outgoing connections. Dropping a cluster makes the [final check](crate::final_check) and kills its processes.
 
 mod addresses;
 mod cli;
@@ -22,6 +22,7 @@ use std::time::{Duration, Instant};
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 
+use crate::final_check::check_log;
 pub use cli::{Cli, CliOutput};
 pub use data::{copy_dir, files_below, flip_bit, pages_dirs};
 pub use network::Network;
@@ -358,11 +359,18 @@ impl Cluster {
 
 impl Drop for Cluster {
     fn drop(&mut self) {
-        if std::thread::panicking() {
+        let has_failed = std::thread::panicking();
+        if has_failed {
             eprintln!("{}", self.logs());
         }
+        let disagreements = if has_failed { Vec::new() } else { self.recount_running_nodes() };
+        let log = String::from_iter((0..self.nodes.len()).map(|index| self.log(index)));
         for index in 0..self.nodes.len() {
             self.kill(index);
+        }
+        if !has_failed {
+            check_log(&log);
+            assert!(disagreements.is_empty(), "the counters differ from a recount: {disagreements:?}");
         }
     }
 }

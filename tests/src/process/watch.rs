@@ -178,6 +178,24 @@ impl Cluster {
         response
     }
 
+    /// Returns what the recounts have found. A node that a test has stopped or broken gives no result.
+    pub(super) fn recount_running_nodes(&self) -> Vec<String> {
+        let recount = async |index: usize| {
+            let consistency = berth_client::local();
+            let mut client = ClusterServiceClient::new(self.channel(index));
+            let response = client.digest(v1::DigestRequest { consistency, recount: true }).await.ok()?;
+            Some(response.into_inner().recount?.disagreements)
+        };
+        let running = (0..self.nodes().len()).filter(|index| self.nodes()[*index].child.is_some());
+        // The caller may be inside a runtime.
+        let run = || {
+            let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+            runtime.block_on(futures_util::future::join_all(running.map(recount)))
+        };
+        let results = std::thread::scope(|scope| scope.spawn(run).join().unwrap());
+        results.into_iter().flatten().flatten().collect()
+    }
+
     async fn digest(&self, index: usize, recount: bool) -> Result<v1::DigestResponse, Status> {
         let level = v1::consistency::Level::Linearizable(v1::Linearizable {});
         let request =

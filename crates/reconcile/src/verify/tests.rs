@@ -1,6 +1,9 @@
 //! Tests of races between a verification and its commit, which the API cannot provoke.
 
 mod bed;
+#[path = "../../../../tests/src/final_check.rs"]
+#[allow(dead_code)]
+mod final_check;
 mod record;
 
 use bed::TestBed;

@@ -2,6 +2,10 @@
 //! randomness.
 
 pub(crate) mod azure_waiters;
+mod checked;
+#[path = "../../../../tests/src/final_check.rs"]
+#[allow(dead_code)]
+mod final_check;
 #[path = "../../../consensus/src/raft/tests/links.rs"]
 #[allow(dead_code)]
 mod links;
@@ -32,6 +36,7 @@ use tonic::Code;
 use super::{Dependencies, Node, StartError, checkpoint_all};
 use crate::config::{Config, Settings};
 use crate::health::Readiness;
+use checked::CheckedNode;
 use links::LinkFaults;
 use support::{free_address, until};
 
@@ -72,7 +77,7 @@ impl Clock for JumpingClock {
 }
 
 struct NodeCluster {
-    nodes: Vec<Node>,
+    nodes: Vec<CheckedNode>,
     peers: Vec<(String, String)>,
     clock: JumpingClock,
     cuts: LinkFaults,
@@ -99,7 +104,7 @@ impl NodeCluster {
     }
 
     /// Starts one node that supports feature levels up to `feature_level`.
-    async fn start(&self, index: usize, feature_level: u32) -> Result<Node, StartError> {
+    async fn start(&self, index: usize, feature_level: u32) -> Result<CheckedNode, StartError> {
         let (name, addr) = &self.peers[index];
         let list: Vec<String> = self.peers.iter().map(|(name, addr)| format!("{name}={addr}")).collect();
         let settings = Settings {
@@ -117,11 +122,11 @@ impl NodeCluster {
             machine: MachineOptions { feature_level, ..MachineOptions::default() },
             ..Dependencies::default()
         };
-        Node::start(Config::from_settings(settings).unwrap(), deps).await
+        CheckedNode::start(Config::from_settings(settings).unwrap(), deps).await
     }
 
     async fn wait_until_ready(&self) {
-        let is_ready = |node: &Node| {
+        let is_ready = |node: &CheckedNode| {
             node.directory().serving().check().is_ok() && node.directory().check_writes().is_ok()
         };
         until("every node reads and writes", || self.nodes.iter().all(is_ready)).await;
@@ -260,7 +265,7 @@ async fn reads_stay_consistent_across_clock_jumps_and_partition() {
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     assert_eq!(observed, (after.epoch, HUBS[1]), "the first linearizable read must be current");
-    join_all(cluster.nodes.into_iter().map(Node::shutdown)).await;
+    join_all(cluster.nodes.into_iter().map(CheckedNode::shutdown)).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -281,7 +286,7 @@ async fn removed_node_stops_serving_and_reports_reason() {
     assert_eq!(error.code(), Code::Unavailable, "{error}");
     assert!(node.directory().check_writes().is_err());
     assert_eq!(node.ended().await, NodeStopReason::Removed(node.raft().id()));
-    join_all(cluster.nodes.into_iter().map(Node::shutdown)).await;
+    join_all(cluster.nodes.into_iter().map(CheckedNode::shutdown)).await;
 }
 
 fn single_node_config(dir: &TempDir) -> Config {
@@ -302,7 +307,7 @@ async fn shutdown_during_checkpoint_takes_another() {
     let mut deps = Dependencies::default();
     // The first checkpoint must still be running at shutdown.
     deps.machine.bytes_per_second = Some(SLOW_BYTES_PER_SECOND);
-    let node = Node::start(single_node_config(&dir), deps).await.unwrap();
+    let node = CheckedNode::start(single_node_config(&dir), deps).await.unwrap();
     until("the node accepts writes", || node.directory().check_writes().is_ok()).await;
     node.raft().checkpoint().await.unwrap();
     apply_hubs(&node).await.unwrap();
@@ -314,7 +319,7 @@ async fn shutdown_during_checkpoint_takes_another() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn dropped_checkpoint_request_is_retried() {
     let dir = tempfile::tempdir().unwrap();
-    let node = Node::start(single_node_config(&dir), Dependencies::default()).await.unwrap();
+    let node = CheckedNode::start(single_node_config(&dir), Dependencies::default()).await.unwrap();
     until("the node accepts writes", || node.directory().check_writes().is_ok()).await;
     apply_hubs(&node).await.unwrap();
     let applied = node.directory().position().applied;
@@ -335,7 +340,7 @@ async fn dropped_checkpoint_request_is_retried() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn checkpoint_overrides_diverged_log() {
     let dir = tempfile::tempdir().unwrap();
-    let node = Node::start(single_node_config(&dir), Dependencies::default()).await.unwrap();
+    let node = CheckedNode::start(single_node_config(&dir), Dependencies::default()).await.unwrap();
     until("the node accepts writes", || node.directory().check_writes().is_ok()).await;
     apply_hubs(&node).await.unwrap();
     let (machine, id) = (node.machine.clone(), node.raft().id());
@@ -352,7 +357,7 @@ async fn checkpoint_overrides_diverged_log() {
     log.blocking_append((0..applied.index() + 5).map(entry)).await.unwrap();
     drop(log);
 
-    let node = Node::start(single_node_config(&dir), Dependencies::default()).await.unwrap();
+    let node = CheckedNode::start(single_node_config(&dir), Dependencies::default()).await.unwrap();
     until("the node accepts writes", || node.directory().check_writes().is_ok()).await;
     assert_eq!(node.directory().newest().topology().hubs().count(), HUBS.len());
     apply_hubs(&node).await.unwrap();
@@ -365,7 +370,7 @@ async fn scrub_runs_periodically() {
     let mut config = single_node_config(&dir);
     assert_eq!(config.scrub_interval, Some(Duration::from_secs(86_400)));
     config.scrub_interval = Some(Duration::from_millis(20));
-    let node = Node::start(config, Dependencies::default()).await.unwrap();
+    let node = CheckedNode::start(config, Dependencies::default()).await.unwrap();
     until("the node accepts writes", || node.directory().check_writes().is_ok()).await;
     node.raft().checkpoint().await.unwrap();
     let http = node.addresses().http;

@@ -21,6 +21,7 @@ use berth_store::raft::BerthNode;
 use tempfile::TempDir;
 use uuid::Uuid;
 
+use super::final_check::FinalCheck;
 use crate::azure::authority::Authority;
 use crate::budget::Quotas;
 use crate::node::NodeContext;
@@ -36,6 +37,7 @@ impl Authority for NoAzure {}
 pub(super) struct TestBed {
     pub(super) reconciler: Reconciler,
     pub(super) dir: TempDir,
+    check: FinalCheck,
 }
 
 impl TestBed {
@@ -43,8 +45,9 @@ impl TestBed {
     pub(super) async fn empty(clock: Arc<dyn Clock>) -> Self {
         // The record has about 20,000 writes, which would wait a minute for a disk.
         let dir = tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir()).unwrap();
+        let check = FinalCheck::begin();
         let (raft, directory) = start_node(&dir, &clock).await;
-        Self { reconciler: reconciler(directory, raft, clock, Arc::new(NoAzure)), dir }
+        Self { reconciler: reconciler(directory, raft, clock, Arc::new(NoAzure)), dir, check }
     }
 
     /// Returns another reconciler on this node. It has its own memory and budgets.
@@ -101,6 +104,7 @@ impl TestBed {
     pub(super) async fn stop(self) {
         self.reconciler.stop().await;
         self.reconciler.raft.shutdown().await;
+        self.check.end(&self.reconciler.directory.newest());
     }
 }
 

@@ -23,6 +23,7 @@ use super::{HUBS, until};
 use crate::config::{Config, Settings};
 use crate::rpc::Api;
 use crate::run::{Dependencies, Node};
+use super::checked::CheckedNode;
 
 /// The reconciler's limit on waiting calls.
 const WAITING_MAX: usize = 2_048;
@@ -53,7 +54,7 @@ impl Authority for HangingAzure {
 
 /// A single node with one read-through scope, backed by [`HangingAzure`].
 pub(crate) struct HangingAzureBed {
-    node: Node,
+    node: CheckedNode,
     azure: HangingAzure,
     devices: DeviceServiceClient<tonic::transport::Channel>,
     _dir: TempDir,
@@ -71,7 +72,7 @@ impl HangingAzureBed {
             ..Settings::default()
         };
         let deps = Dependencies { authority: Some(Arc::new(azure.clone())), ..Dependencies::default() };
-        let node = Node::start(Config::from_settings(settings).unwrap(), deps).await.unwrap();
+        let node = CheckedNode::start(Config::from_settings(settings).unwrap(), deps).await.unwrap();
         until("the node is ready", || {
             node.directory().serving().check().is_ok() && node.directory().check_writes().is_ok()
         })

@@ -72,16 +72,16 @@ async fn level_rises_after_last_upgrade_and_rejects_old_builds() {
     config.start = StartMode::Join(vec![cluster.peers[1].1.clone()]);
     let machine = MachineOptions { feature_level: OLD, ..MachineOptions::default() };
     let deps = Dependencies { machine, ..Dependencies::default() };
-    let Err(error) = Node::start(config, deps).await else { panic!("the old build joined") };
+    let Err(error) = CheckedNode::start(config, deps).await else { panic!("the old build joined") };
     assert!(error.to_string().contains("install the version that the other nodes run"), "{error}");
-    join_all(cluster.nodes.into_iter().map(Node::shutdown)).await;
+    join_all(cluster.nodes.into_iter().map(CheckedNode::shutdown)).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn new_cluster_starts_at_newest_level() {
     let dir = tempfile::tempdir().unwrap();
     let machine = MachineOptions { feature_level: NEW, ..MachineOptions::default() };
-    let node = Node::start(single_node_config(&dir), Dependencies { machine, ..Dependencies::default() })
+    let node = CheckedNode::start(single_node_config(&dir), Dependencies { machine, ..Dependencies::default() })
         .await
         .unwrap();
     until("the cluster is initialized", || node.machine.feature_levels().active == NEW).await;

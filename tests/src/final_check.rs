@@ -1,0 +1,108 @@
+//! The check that ends every test with a node: no task has panicked, each logged error was expected, and the counters
+//! equal a recount. Unit tests with a node include this file.
+//!
+//! The tests of one program share a log. An error therefore fails each test whose node was running, and a declaration
+//! holds for all of them. Run a failed test alone to see whether the error is its own.
+
+use std::fmt::{Debug, Write as _};
+use std::sync::{Mutex, Once};
+use std::thread::ThreadId;
+
+use berth_store::machine::Snapshot;
+use tracing::field::Field;
+use tracing_subscriber::filter::Targets;
+use tracing_subscriber::layer::{Context, Layer, SubscriberExt as _};
+
+/// The unexpected errors and the panics of this process.
+static PROBLEMS: Mutex<Vec<String>> = Mutex::new(Vec::new());
+static EXPECTED: Mutex<Vec<(ThreadId, &str)>> = Mutex::new(Vec::new());
+
+/// Declares the errors that this test causes: the kind of a condition, or a part of a line. Drop the result after the nodes.
+pub fn expect_errors(parts: &[&'static str]) -> ExpectedErrors {
+    let test = std::thread::current().id();
+    EXPECTED.lock().unwrap().extend(parts.iter().map(|part| (test, *part)));
+    ExpectedErrors(test)
+}
+
+#[must_use]
+pub struct ExpectedErrors(ThreadId);
+
+impl Drop for ExpectedErrors {
+    fn drop(&mut self) {
+        EXPECTED.lock().unwrap().retain(|(test, _)| *test != self.0);
+    }
+}
+
+/// The check of a node in this process.
+#[derive(Clone, Copy)]
+pub struct FinalCheck {
+    earlier_problems: usize,
+}
+
+impl FinalCheck {
+    /// Call this before the node starts.
+    pub fn begin() -> Self {
+        static INSTALL: Once = Once::new();
+        INSTALL.call_once(collect_problems);
+        Self { earlier_problems: PROBLEMS.lock().unwrap().len() }
+    }
+
+    pub fn end(self, state: &Snapshot) {
+        if !std::thread::panicking() {
+            let problems = PROBLEMS.lock().unwrap()[self.earlier_problems..].to_vec();
+            assert_none(&problems);
+            state.recount().unwrap();
+        }
+    }
+}
+
+/// Checks the JSON log of a node in another process, against the declarations of this thread.
+pub fn check_log(log: &str) {
+    let test = std::thread::current().id();
+    let expected = EXPECTED.lock().unwrap().clone();
+    let is_expected = |line: &str| expected.iter().any(|(owner, part)| *owner == test && line.contains(part));
+    let is_error = |line: &str| line.contains(r#""level":"ERROR""#) && line.contains(r#""target":"berth"#);
+    let problems = log.lines().filter(|line| is_error(line) || line.contains("panicked at"));
+    assert_none(&Vec::from_iter(problems.filter(|line| !is_expected(line)).map(str::to_owned)));
+}
+
+fn assert_none(problems: &[String]) {
+    if let Ok(path) = std::env::var("FINAL_REPORT") { // TEMPORARY
+        use std::io::Write; // TEMPORARY
+        let mut file = std::fs::File::options().append(true).create(true).open(path).unwrap(); // TEMPORARY
+        for problem in problems { file.write_all(format!("{}\t{problem}\n", std::thread::current().name().unwrap_or("?")).as_bytes()).unwrap(); } // TEMPORARY
+        return; // TEMPORARY
+    } // TEMPORARY
+    assert!(problems.is_empty(), "fix these, or declare them with `expect_errors`:\n{}", problems.join("\n"));
+}
+
+fn collect_problems() {
+    let errors = Targets::new().with_target("berth", tracing::Level::ERROR);
+    tracing::subscriber::set_global_default(tracing_subscriber::registry().with(ErrorLog).with(errors)).unwrap();
+    // Not every task is supervised, so the log can miss a panic.
+    let print = std::panic::take_hook();
+    std::panic::set_hook(Box::new(move |panic| {
+        let file = panic.location().map_or("", |location| location.file());
+        if file.starts_with("crates/") && !file.contains("test") {
+            note(panic.to_string());
+        }
+        print(panic);
+    }));
+}
+
+fn note(problem: String) {
+    let is_expected = EXPECTED.lock().unwrap().iter().any(|(_, part)| problem.contains(part));
+    if !is_expected {
+        PROBLEMS.lock().unwrap().push(problem);
+    }
+}
+
+struct ErrorLog;
+
+impl<S: tracing::Subscriber> Layer<S> for ErrorLog {
+    fn on_event(&self, event: &tracing::Event<'_>, _: Context<'_, S>) {
+        let mut line = event.metadata().target().to_owned();
+        event.record(&mut |field: &Field, value: &dyn Debug| write!(line, " {field}={value:?}").unwrap());
+        note(line);
+    }
+}
