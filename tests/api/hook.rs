@@ -38,12 +38,12 @@ fn hook_settings() -> (Settings, TempDir) {
 }
 
 /// A node with the hook enabled.
-struct HookTest {
+struct HookNode {
     server: TestNode,
     secrets: TempDir,
 }
 
-impl HookTest {
+impl HookNode {
     async fn start() -> Self {
         let (settings, secrets) = hook_settings();
         let mut server = TestNode::with_settings(settings, Dependencies::default()).await;
@@ -86,7 +86,7 @@ fn set_capacity(hub: &mut v1::DesiredHub, devices: u64) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn placement_is_stored_and_repeats_return_it() {
-    let mut test = HookTest::start().await;
+    let mut test = HookNode::start().await;
     let before = test.revision();
     let first = test.allocate("Pump-1", &[HUB_2]).await;
     assert_eq!((first.status, first.hub()), (200, Some(HUB_2)), "{first:?}");
@@ -112,7 +112,7 @@ async fn placement_is_stored_and_repeats_return_it() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn registration_id_can_differ_from_device_id() {
-    let mut test = HookTest::start().await;
+    let mut test = HookNode::start().await;
     let mut payload = body("pump-1", &[HUB_1]);
     payload["individualEnrollment"]["deviceId"] = json!("Pump#1");
     let response = post(test.http(), &call::query(), payload.to_string().as_bytes()).await;
@@ -137,7 +137,7 @@ async fn registration_id_can_differ_from_device_id() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn concurrent_calls_place_a_device_once() {
-    let test = HookTest::start().await;
+    let test = HookNode::start().await;
     let before = test.revision();
     let calls = (0..50).map(|_| test.allocate("pump-1", &[HUB_1, HUB_2, HUB_3]));
     let responses = join_all(calls).await;
@@ -150,7 +150,7 @@ async fn concurrent_calls_place_a_device_once() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn concurrent_placements_respect_capacity() {
-    let mut test = HookTest::start().await;
+    let mut test = HookNode::start().await;
     test.update_hub(HUB_1, |hub| set_capacity(hub, 7)).await;
     test.update_hub(HUB_2, |hub| set_capacity(hub, 5)).await;
     let ids: Vec<String> = (0..20).map(|n| format!("pump-{n}")).collect();
@@ -172,7 +172,7 @@ async fn concurrent_placements_respect_capacity() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn state_labels_and_headroom_choose_the_hub() {
-    let mut test = HookTest::start().await;
+    let mut test = HookNode::start().await;
     test.update_hub(HUB_1, |hub| set_capacity(hub, 10)).await;
     test.update_hub(HUB_2, |hub| set_capacity(hub, 20)).await;
     test.update_hub(HUB_3, |hub| set_capacity(hub, 30)).await;

@@ -24,12 +24,12 @@ use crate::{HUB_1, HUB_2, HUB_3, TestNode, apply, expect_error};
 const MANY: usize = 23_000;
 
 /// A node with devices on its first hub, and a migration client.
-struct MigrationTest {
+struct MigrationNode {
     server: TestNode,
     migrations: MigrationServiceClient<Channel>,
 }
 
-impl MigrationTest {
+impl MigrationNode {
     async fn start(devices: usize) -> Self {
         let mut server = TestNode::start().await;
         fill(&mut server, HUB_1, "d", devices).await;
@@ -193,7 +193,7 @@ fn listed_cut_over() -> v1::MigrationSpec {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn cut_over_flips_all_members_at_one_revision() {
-    let mut test = MigrationTest::start(MANY).await;
+    let mut test = MigrationNode::start(MANY).await;
     test.server.assign("other", HUB_3).await;
     let routed = v1::MigrationSpec { routes: vec!["app.example".to_owned()], ..hub_cut_over() };
     let migration = test.create(routed).await;
@@ -247,7 +247,7 @@ async fn cut_over_flips_all_members_at_one_revision() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn rollback_skips_members_changed_elsewhere() {
-    let mut test = MigrationTest::start(300).await;
+    let mut test = MigrationNode::start(300).await;
     let canary = v1::WaveSize { size: Some(v1::wave_size::Size::Devices(50)) };
     let rest = v1::WaveSize { size: Some(v1::wave_size::Size::Rest(v1::WaveRest {})) };
     let spec = v1::MigrationSpec {
@@ -339,7 +339,7 @@ async fn rollback_skips_members_changed_elsewhere() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn staging_a_list_reports_rejected_devices() {
-    let mut test = MigrationTest::start(50).await;
+    let mut test = MigrationNode::start(50).await;
     test.server.assign("at-target", HUB_2).await;
     test.create(listed_cut_over()).await;
     let mut devices = ids("d", 0..20);
@@ -389,12 +389,12 @@ async fn staging_a_list_reports_rejected_devices() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn migration_resumes_after_restart() {
-    let mut test = MigrationTest::start(MANY).await;
+    let mut test = MigrationNode::start(MANY).await;
     let automatic = v1::MigrationSpec { automatic: true, ..hub_cut_over() };
     test.create(automatic).await;
-    let MigrationTest { server, .. } = test;
+    let MigrationNode { server, .. } = test;
     let server = server.restart(Dependencies::default()).await;
-    let mut test = MigrationTest::new(server);
+    let mut test = MigrationNode::new(server);
     test.wait_for_phase("migrations/1", v1::MigrationPhase::Settling).await;
     let done = test.complete("migrations/1").await;
     assert_eq!((done.population, done.outcomes.unwrap().settled), (MANY as u64, MANY as u64));
@@ -404,7 +404,7 @@ async fn migration_resumes_after_restart() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn invalid_requests_change_nothing() {
-    let mut test = MigrationTest::start(10).await;
+    let mut test = MigrationNode::start(10).await;
     let create =
         |spec: v1::MigrationSpec| v1::CreateMigrationRequest { spec: Some(spec), ..Default::default() };
     let selector = |selector: v1::DeviceSelector| v1::MigrationSpec {
@@ -471,11 +471,11 @@ async fn invalid_requests_change_nothing() {
 /// An automatic step has no caller to return an error to, so the reason goes into the history.
 #[tokio::test(flavor = "multi_thread")]
 async fn blocked_automatic_migration_pauses_with_reason() {
-    let mut test = MigrationTest::start(3).await;
+    let mut test = MigrationNode::start(3).await;
     test.create(v1::MigrationSpec { automatic: true, ..listed_cut_over() }).await;
     let start = v1::StageMigrationStart { name: "migrations/1".to_owned(), ..Default::default() };
     test.stage(start, ids("d", 0..3)).await;
-    let set = async |test: &mut MigrationTest, state: v1::AcceptState| {
+    let set = async |test: &mut MigrationNode, state: v1::AcceptState| {
         let hub = v1::DesiredHub { name: HUB_2.to_owned(), state: Some(state.into()), ..Default::default() };
         let desired = v1::DesiredTopology { hubs: vec![hub], ..Default::default() };
         test.server.topology.apply(apply(desired)).await.unwrap();

@@ -28,11 +28,11 @@ use tonic::Code;
 use crate::{HUB_1, HUB_2, HUB_3, apply, assignment};
 use berth_consensus::raft::Clock as _;
 use berth_tests::clock::START_MS;
-use test_bed::{TestBed, assigned, hub_of, negative_of};
+use test_bed::{MockAzureBed, assigned, hub_of, negative_of};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn stale_harmless_or_invalid_reports_query_nothing() {
-    let mut bed = TestBed::start().await;
+    let mut bed = MockAzureBed::start().await;
     let old = bed.enroll("d-1", HUB_1).await;
     let new = bed.enroll("d-1", HUB_2).await;
     let stale = bed.report("d-1", HUB_1, old, HubObservation::NotFound).await.unwrap();
@@ -68,7 +68,7 @@ async fn stale_harmless_or_invalid_reports_query_nothing() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn concurrent_reports_share_one_query() {
-    let mut bed = TestBed::start().await;
+    let mut bed = MockAzureBed::start().await;
     let epoch = bed.enroll("d-1", HUB_1).await;
     bed.authority.set_registration("d-1", Ok(Some(assigned("d-1", HUB_1, None))));
     bed.authority.set_identity("d-1", Ok(ObservedIdentity::Enabled));
@@ -97,7 +97,7 @@ async fn concurrent_reports_share_one_query() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn retry_delay_of_a_pending_device_grows_with_the_age_of_its_mapping() {
-    let mut bed = TestBed::start().await;
+    let mut bed = MockAzureBed::start().await;
     let epoch = bed.enroll("d-1", HUB_1).await;
     bed.authority.set_registration("d-1", Ok(Some(assigned("d-1", HUB_2, None))));
     for (passed, expected) in [(2, 1), (18, 4), (600, 30)] {
@@ -111,7 +111,7 @@ async fn retry_delay_of_a_pending_device_grows_with_the_age_of_its_mapping() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn newer_registration_is_adopted_and_older_is_pending() {
-    let mut bed = TestBed::start().await;
+    let mut bed = MockAzureBed::start().await;
     let epoch = bed.enroll("d-1", HUB_1).await;
     bed.clock.advance(Duration::from_secs(600));
     // One registration predates the mapping. The other is newer, but within the clock skew margin.
@@ -144,7 +144,7 @@ async fn newer_registration_is_adopted_and_older_is_pending() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn reports_track_disabled_and_reenabled_identity() {
-    let mut bed = TestBed::start().await;
+    let mut bed = MockAzureBed::start().await;
     let epoch = bed.enroll("d-1", HUB_1).await;
     bed.authority.set_registration("d-1", Ok(Some(assigned("d-1", HUB_1, None))));
     bed.authority.set_identity("d-1", Ok(ObservedIdentity::Disabled));
@@ -172,7 +172,7 @@ async fn reports_track_disabled_and_reenabled_identity() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn missing_identity_is_cached_for_a_minute() {
-    let mut bed = TestBed::start().await;
+    let mut bed = MockAzureBed::start().await;
     let epoch = bed.enroll("d-1", HUB_1).await;
     bed.authority.set_registration("d-1", Ok(Some(assigned("d-1", HUB_1, None))));
     bed.authority.set_identity("d-1", Ok(ObservedIdentity::Missing));
@@ -212,7 +212,7 @@ async fn missing_identity_is_cached_for_a_minute() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn other_registration_states_yield_expected_findings() {
-    let mut bed = TestBed::start().await;
+    let mut bed = MockAzureBed::start().await;
     let drift = |class: DriftClass| (ReportFinding::Drift, class);
     let cases = [
         (Some(ObservedRegistration::Assigning), (ReportFinding::Negative, DriftClass::Unspecified)),
@@ -249,7 +249,7 @@ async fn other_registration_states_yield_expected_findings() {
 /// DPS keeps naming a lost hub, so an offline hub must show the identity itself.
 #[tokio::test(flavor = "multi_thread")]
 async fn move_to_offline_hub_is_adopted_only_if_the_hub_has_the_identity() {
-    let mut bed = TestBed::start().await;
+    let mut bed = MockAzureBed::start().await;
     let state = Some(v1::AcceptState::Offline as i32);
     let offline = v1::DesiredHub { name: HUB_2.to_owned(), state, ..v1::DesiredHub::default() };
     let desired = v1::DesiredTopology { hubs: vec![offline], ..v1::DesiredTopology::default() };
@@ -272,7 +272,7 @@ async fn move_to_offline_hub_is_adopted_only_if_the_hub_has_the_identity() {
 /// Hub credentials are optional, and a failing webhook keeps a registration in progress for minutes.
 #[tokio::test(flavor = "multi_thread")]
 async fn device_keeps_its_hub_unless_the_registry_lacks_it() {
-    let mut bed = TestBed::start().await;
+    let mut bed = MockAzureBed::start().await;
     let no_access = Err(AuthorityError::NoAccess("no credential".to_owned()));
     for (device, is_assigning, identity) in
         [("d-1", false, no_access), ("d-2", true, Ok(ObservedIdentity::Enabled))]
@@ -300,7 +300,7 @@ async fn device_keeps_its_hub_unless_the_registry_lacks_it() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn azure_errors_leave_the_mapping_unchanged() {
-    let mut bed = TestBed::start().await;
+    let mut bed = MockAzureBed::start().await;
     for (index, error) in [
         AuthorityError::Unavailable("no route".to_owned()),
         AuthorityError::InvalidResponse("truncated body".to_owned()),
@@ -328,7 +328,7 @@ async fn azure_errors_leave_the_mapping_unchanged() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn throttling_backs_off_the_whole_scope() {
-    let mut bed = TestBed::start().await;
+    let mut bed = MockAzureBed::start().await;
     let first = bed.enroll("d-1", HUB_1).await;
     let second = bed.enroll("d-2", HUB_1).await;
     let throttled = AuthorityError::Throttled {
@@ -356,7 +356,7 @@ async fn throttling_backs_off_the_whole_scope() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn many_devices_stay_within_the_budget() {
-    let mut bed = TestBed::start().await;
+    let mut bed = MockAzureBed::start().await;
     let mut verified = 0;
     for index in 0..60 {
         let device = format!("d-{index}");
@@ -381,7 +381,7 @@ async fn many_devices_stay_within_the_budget() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn concurrent_write_wins_over_query_result() {
-    let mut bed = TestBed::start().await;
+    let mut bed = MockAzureBed::start().await;
     let epoch = bed.enroll("d-1", HUB_1).await;
     bed.clock.advance(Duration::from_secs(600));
     let updated = bed.clock.now_ms() - 1_000;

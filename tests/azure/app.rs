@@ -12,7 +12,7 @@ use berth_proto::v1::{Consistency, FollowRequest, HubObservation};
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
-use crate::test_bed::{TestBed, device};
+use crate::test_bed::{AzureBed, device};
 
 /// The end of an operation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -36,7 +36,7 @@ pub struct Operation {
 }
 
 impl Operation {
-    pub fn new(bed: &TestBed, id: &str) -> Self {
+    pub fn new(bed: &AzureBed, id: &str) -> Self {
         Self::over(bed.node.channel(), id)
     }
 
@@ -73,7 +73,7 @@ impl Operation {
     }
 
     /// Sends one request, and calls the hub that it names.
-    pub async fn step(&mut self, bed: &TestBed) {
+    pub async fn step(&mut self, bed: &AzureBed) {
         self.try_step(&bed.hubs).await.unwrap();
     }
 
@@ -118,7 +118,7 @@ impl Operation {
     }
 }
 
-impl TestBed {
+impl AzureBed {
     /// Runs operations side by side, until each has ended or would wait for over `seconds`. Waits advance the clock.
     pub async fn drive(&self, operations: &mut [Operation], seconds: u64) {
         let mut passed = Duration::ZERO;

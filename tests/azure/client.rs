@@ -6,11 +6,11 @@ use berth_client::{
     Client, DpsAccess, LastKnownOptions, Options, ResolveError, Resolver, ResolverOptions, Source,
 };
 
-use crate::test_bed::{HUBS, SCOPE, TestBed, emulator};
+use crate::test_bed::{HUBS, SCOPE, AzureBed, emulator};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn dps_fallback_stays_within_its_grant() {
-    let bed = TestBed::real_time(emulator(), 1).await;
+    let bed = AzureBed::real_time(emulator(), 1).await;
     bed.seed_and_assign("d-", HUBS[0], 2).await;
     let options = Options { deadline: Duration::from_secs(2), ..Options::default() };
     let client = Client::connect(&[bed.node.endpoint()], options).unwrap();
@@ -59,7 +59,7 @@ async fn dps_fallback_stays_within_its_grant() {
 #[tokio::test(flavor = "multi_thread")]
 async fn dps_fallback_does_not_return_the_device_host() {
     let link = "hub-a.device.azure-devices.net";
-    let bed = TestBed::start(emulator().edit(|config| config.dps[0].hubs[0].host = link.to_owned())).await;
+    let bed = AzureBed::start(emulator().edit(|config| config.dps[0].hubs[0].host = link.to_owned())).await;
     bed.seed_and_assign("d-", link, 1).await;
     let client = bed.node.client();
     let dps = vec![DpsAccess { scope: SCOPE.to_owned(), service: bed.dps.clone() }];

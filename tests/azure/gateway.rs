@@ -32,13 +32,13 @@ use http::{HeaderMap, Method};
 
 use crate::KEY;
 use crate::scenarios::hub_reads::HubReads as _;
-use crate::test_bed::{DPS, HUBS, TestBed, emulator, ids};
+use crate::test_bed::{DPS, HUBS, AzureBed, emulator, ids};
 
 /// The gateway's host name.
 const HOST: &str = "gateway.example";
 
 struct GatewayTest {
-    bed: TestBed,
+    bed: AzureBed,
     gateway: Gateway,
     /// A gateway client with all permissions.
     app: hub::Service,
@@ -49,12 +49,12 @@ fn device(id: &str) -> DeviceId {
 }
 
 /// Creates a gateway client that authenticates with a shared access policy.
-pub(crate) fn app(bed: &TestBed, gateway: &Gateway, policy: &str, key: &str) -> hub::Service {
+pub(crate) fn app(bed: &AzureBed, gateway: &Gateway, policy: &str, key: &str) -> hub::Service {
     let address = HostName::new(&gateway.addresses().calls.to_string()).unwrap();
     app_with_endpoints(bed, Endpoints::public().plain_at(HostName::new(HOST).unwrap(), address), policy, key)
 }
 
-fn app_with_endpoints(bed: &TestBed, endpoints: Endpoints, policy: &str, key: &str) -> hub::Service {
+fn app_with_endpoints(bed: &AzureBed, endpoints: Endpoints, policy: &str, key: &str) -> hub::Service {
     let file = bed.dir.path().join(format!("app-{policy}-{}", key.get(..8).unwrap_or_default()));
     std::fs::write(&file, format!("HostName={HOST};SharedAccessKeyName={policy};SharedAccessKey={key}"))
         .unwrap();
@@ -67,7 +67,7 @@ fn app_with_endpoints(bed: &TestBed, endpoints: Endpoints, policy: &str, key: &s
     hub::Service::new(client.attempts(1), host, credential.unwrap())
 }
 
-pub(crate) fn settings(bed: &TestBed) -> Settings {
+pub(crate) fn settings(bed: &AzureBed) -> Settings {
     let dir = bed.dir.path();
     let key = dir.join("app.key");
     std::fs::write(&key, KEY).unwrap();
@@ -101,7 +101,7 @@ impl GatewayTest {
     }
 
     async fn with_settings(edit: impl FnOnce(&mut Settings)) -> Self {
-        let bed = TestBed::real_time(emulator(), 1).await;
+        let bed = AzureBed::real_time(emulator(), 1).await;
         bed.run(Command::Throttle { enabled: false, factor: 1.0 }).await;
         let mut settings = settings(&bed);
         edit(&mut settings);
@@ -170,7 +170,7 @@ pub(crate) async fn send(
 }
 
 /// Removes a device and imports it again, so that DPS takes precedence over its mapping.
-async fn reimport(bed: &TestBed, device: &str, hub: &str) {
+async fn reimport(bed: &AzureBed, device: &str, hub: &str) {
     bed.client.remove(RemoveRequest { device_id: device.to_owned(), ..Default::default() }).await.unwrap();
     let (chunks, receiver) = tokio::sync::mpsc::channel(1);
     let packed_device_ids = berth_client::pack_ids([device]).unwrap().into();
@@ -357,7 +357,7 @@ async fn directory_outage_allows_cached_reads_but_no_writes() {
     test.add_connected("a-", HUBS[0], 2).await;
     test.app.twin(&device("a-000000")).await.unwrap();
     let GatewayTest { bed, gateway, app } = test;
-    let TestBed { node, azure, dir, .. } = bed;
+    let AzureBed { node, azure, dir, .. } = bed;
     node.shutdown().await;
     let send = async |method: Method, body: &'static str| {
         let timeout = ("berth-timeout-ms".parse::<http::HeaderName>().unwrap(), "4000".parse().unwrap());

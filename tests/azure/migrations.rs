@@ -35,13 +35,13 @@ use berth_tests::emulator::EmulatorBuilder;
 use berth_tests::process::eventually;
 use tonic::transport::Channel;
 
-use crate::test_bed::{DPS, HUBS, SCOPE, SILENT_DPS, TestBed, emulator, fail, ids};
+use crate::test_bed::{DPS, HUBS, SCOPE, SILENT_DPS, AzureBed, emulator, fail, ids};
 
 const DEVICES: u32 = 60;
 
 /// A test bed with a migration client. Methods act on `migrations/1` unless they take a name or number.
 pub(super) struct MigrationTest {
-    pub(super) bed: TestBed,
+    pub(super) bed: AzureBed,
     pub(super) migrations: MigrationServiceClient<Channel>,
 }
 
@@ -52,14 +52,14 @@ impl MigrationTest {
     }
 
     async fn with_emulator(emulator: EmulatorBuilder) -> Self {
-        let bed = TestBed::start(emulator).await;
+        let bed = AzureBed::start(emulator).await;
         bed.seed_and_assign("unit-", HUBS[0], DEVICES).await;
         // Make later writes newer than the seeded registrations.
         bed.clock.advance(Duration::from_secs(300));
         Self::new(bed)
     }
 
-    pub(super) fn new(bed: TestBed) -> Self {
+    pub(super) fn new(bed: AzureBed) -> Self {
         Self { migrations: MigrationServiceClient::new(bed.node.channel()), bed }
     }
 

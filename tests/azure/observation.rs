@@ -48,7 +48,7 @@ use berth_emulator::{Assignment, Clock, Command};
 use berth_proto::v1;
 use berth_tests::emulator::Devices;
 
-use crate::test_bed::{DPS, HUBS, SCOPE, TestBed, device, fail, ids, realistic_emulator};
+use crate::test_bed::{DPS, HUBS, SCOPE, AzureBed, device, fail, ids, realistic_emulator};
 
 const A: &str = HUBS[0];
 const B: &str = HUBS[1];
@@ -70,7 +70,7 @@ fn printed_commands(text: &str) -> Vec<&str> {
     commands.map(|command| command.split(" --endpoints").next().unwrap()).collect()
 }
 
-impl TestBed {
+impl AzureBed {
     async fn realistic() -> Self {
         Self::real_time(realistic_emulator(), 1).await
     }

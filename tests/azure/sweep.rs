@@ -14,14 +14,14 @@ use berth_client::v1::{DriftClass, SweepState};
 use berth_emulator::{Clock, Command};
 use berth_tests::emulator::Devices;
 
-use crate::test_bed::{DPS, HUBS, SCOPE, SWEEP_TIMEOUT, TestBed, device, emulator, fail, ids};
+use crate::test_bed::{DPS, HUBS, SCOPE, SWEEP_TIMEOUT, AzureBed, device, emulator, fail, ids};
 
 /// Number of devices without drift. Set `BERTH_SWEEP_DEVICES=200000` to simulate a large hub.
 const DEVICES: u32 = 5_000;
 /// Number of devices for each kind of drift.
 const PER_KIND: u32 = 7;
 
-impl TestBed {
+impl AzureBed {
     /// Moves devices in Azure without updating the directory.
     async fn place(&self, prefix: &str, hub: &str) {
         for id in ids(prefix, PER_KIND) {
@@ -51,7 +51,7 @@ impl TestBed {
 }
 
 /// Creates every kind of mismatch. Returns the drift that a sweep should list.
-async fn inject_drift(bed: &TestBed) -> BTreeSet<(DriftClass, String)> {
+async fn inject_drift(bed: &AzureBed) -> BTreeSet<(DriftClass, String)> {
     let [a, b, c, d] = HUBS;
     let mut expected = BTreeSet::new();
     let mut expect = |class, prefix: &str| expected.extend(ids(prefix, PER_KIND).map(|id| (class, id)));
@@ -109,7 +109,7 @@ fn throttling(enabled: bool) -> Command {
     Command::Throttle { enabled, factor: 1.0 }
 }
 
-async fn wait_for_group(bed: &TestBed) {
+async fn wait_for_group(bed: &AzureBed) {
     let registered = async {
         while bed
             .azure
@@ -130,7 +130,7 @@ async fn wait_for_group(bed: &TestBed) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn sweep_finds_exactly_the_injected_drift() {
     let devices = std::env::var("BERTH_SWEEP_DEVICES").map_or(DEVICES, |count| count.parse().unwrap());
-    let bed = TestBed::start(emulator().devices(Devices::new("grouped-", PER_KIND).group("fleet"))).await;
+    let bed = AzureBed::start(emulator().devices(Devices::new("grouped-", PER_KIND).group("fleet"))).await;
     bed.run(throttling(false)).await;
     wait_for_group(&bed).await;
     bed.seed_and_assign("fine-a-", HUBS[0], devices / 2).await;
@@ -189,7 +189,7 @@ async fn sweep_finds_exactly_the_injected_drift() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn sweep_retries_azure_failures_and_reports_gaps() {
-    let bed = TestBed::start(emulator()).await;
+    let bed = AzureBed::start(emulator()).await;
     bed.seed_and_assign("d-", HUBS[0], 50).await;
     let before = bed.client.status(v1::StatusRequest {}).await.unwrap().header.unwrap().revision;
 
@@ -229,7 +229,7 @@ async fn sweep_retries_azure_failures_and_reports_gaps() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn enforce_rule_updates_enrollments() {
-    let bed = TestBed::start(emulator()).await;
+    let bed = AzureBed::start(emulator()).await;
     let [a, b, ..] = HUBS;
     bed.seed_and_assign("d-", a, PER_KIND).await;
     bed.clock.advance(Duration::from_secs(300));
@@ -249,7 +249,7 @@ async fn enforce_rule_updates_enrollments() {
     bed.dps.put_enrollment(&enrollment, &IfMatch::Any).await.unwrap();
     let movable = RegistrationId::new("d-000001").unwrap();
     let keys = bed.dps.attestation(&movable).await.unwrap();
-    let puts = |bed: &TestBed| bed.azure.calls().get(&("dps.enrollment.put", 200)).copied().unwrap_or(0);
+    let puts = |bed: &AzureBed| bed.azure.calls().get(&("dps.enrollment.put", 200)).copied().unwrap_or(0);
     let before = puts(&bed);
 
     let per_kind = u64::from(PER_KIND);

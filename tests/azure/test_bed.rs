@@ -31,7 +31,7 @@ use crate::KEY;
 pub(super) const SCOPE: &str = "0ne00000001";
 pub(super) const DPS: &str = "dps-a.azure-devices-provisioning.net";
 
-/// A second DPS instance with the same hubs. [`TestBed::add_second_scope`] adds it to the topology.
+/// A second DPS instance with the same hubs. [`AzureBed::add_second_scope`] adds it to the topology.
 pub(super) const SECOND_SCOPE: &str = "0ne00000009";
 pub(super) const SECOND_DPS: &str = "dps-b.azure-devices-provisioning.net";
 /// A DPS instance that accepts connections but never responds.
@@ -52,7 +52,7 @@ const QUERY_LAG_MS: u64 = 1_400;
 /// Measured in real time.
 pub(super) const SWEEP_TIMEOUT: Duration = Duration::from_secs(600);
 
-pub(super) struct TestBed {
+pub(super) struct AzureBed {
     pub(super) clock: BedClock,
     pub(super) azure: RunningEmulator,
     pub(super) azure_client: berth_azure::Client,
@@ -103,7 +103,7 @@ fn topology() -> v1::DesiredTopology {
     }
 }
 
-impl TestBed {
+impl AzureBed {
     /// Starts with a clock that skips the node's sleeps.
     pub(super) async fn start(emulator: EmulatorBuilder) -> Self {
         Self::open(emulator, None).await

@@ -18,7 +18,7 @@ use serde_json::{Value, json};
 use tonic::Code;
 
 use crate::migrations::MigrationTest;
-use crate::test_bed::{HUBS, TestBed, emulator};
+use crate::test_bed::{HUBS, AzureBed, emulator};
 
 const DEVICES: usize = 8;
 const ROUTE: &str = "app.example";
@@ -67,7 +67,7 @@ impl TrafficTest {
     /// `t`.
     async fn start() -> Self {
         let bed =
-            TestBed::configured_in_real_time(emulator(), 1, |config| config.finishes_abandoned_calls = true)
+            AzureBed::configured_in_real_time(emulator(), 1, |config| config.finishes_abandoned_calls = true)
                 .await;
         let stamp = |name: &str| v1::DesiredStamp { name: name.to_owned(), ..Default::default() };
         let moved =

@@ -2,11 +2,11 @@
 
 use serde_json::Value;
 
-use super::{TestBed, berth_at};
+use super::{CommandBed, berth_at};
 
 #[test]
 fn load_benchmarks_report_results() {
-    let bed = TestBed::new();
+    let bed = CommandBed::new();
     let load = ["--devices", "1000", "--seconds", "2", "--connections", "1", "--in-flight", "4"];
     let results = bed.json(&[["bench", "lookup"].as_slice(), &load].concat());
     assert!(results["per_second"].as_f64().unwrap() > 0.0 && results["errors"] == 0, "{results}");

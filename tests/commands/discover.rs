@@ -13,7 +13,7 @@ use berth_tests::process::Cli;
 use serde_json::{Value, json};
 use tokio::runtime::Runtime;
 
-use super::{CANARY, TestBed};
+use super::{CANARY, CommandBed};
 
 const FIRST: &str = "00000000-0000-0000-0000-000000000000";
 const SECOND: &str = "00000000-0000-0000-0000-00000000000b";
@@ -22,10 +22,10 @@ const AZ: &str = r#"#!/bin/sh
 echo "{\"accessToken\": \"$6\", \"expires_on\": 4000000000, \"tokenType\": \"Bearer\"}"
 "#;
 
-struct Site {
+struct DiscoveryBed {
     emulator: RunningEmulator,
     runtime: Runtime,
-    bed: TestBed,
+    bed: CommandBed,
     cli: Cli,
     discover: String,
 }
@@ -46,7 +46,7 @@ fn dps(scope: &str, hubs: &[&str]) -> Value {
     json!({ "id_scope": scope, "host": format!("{scope}.azure-devices-provisioning.net"), "hubs": hubs })
 }
 
-impl Site {
+impl DiscoveryBed {
     fn start(hubs: &[Value], dps: &[Value]) -> Self {
         let mut emulator = EmulatorBuilder::new(&[""; 0]).reader("reader", None).edit(|config| {
             config.hubs = serde_json::from_value(json!(hubs)).unwrap();
@@ -57,7 +57,7 @@ impl Site {
             emulator = emulator.reader(&format!("{audience}/.default"), Some(&audience));
         }
         let runtime = Runtime::new().unwrap();
-        let bed = TestBed::new();
+        let bed = CommandBed::new();
         let emulator = runtime.block_on(emulator.start(WallClock::new()));
         std::fs::set_permissions(bed.file("az", AZ), std::fs::Permissions::from_mode(0o700)).unwrap();
         let cli = Cli::new(env!("CARGO_BIN_EXE_berth_under_test")).env("PATH", bed.node.dir());
@@ -98,7 +98,7 @@ fn second_apply_keeps_what_an_operator_has_set() {
     let mut hubs = [("a", FIRST), ("b", FIRST), ("c", FIRST), ("far", SECOND)].map(|(n, s)| hub_in(n, s, n));
     (hubs[0]["tier"], hubs[1]["tier"], hubs[1]["units"]) = (json!("F1"), json!("B2"), json!(3));
     let site =
-        Site::start(&hubs, &[dps("0ne1", &["a", "a.device", "far"]), dps("0ne2", &["a"]), dps("0ne3", &[])]);
+        DiscoveryBed::start(&hubs, &[dps("0ne1", &["a", "a.device", "far"]), dps("0ne2", &["a"]), dps("0ne3", &[])]);
     let (changes, warnings) = site.apply("--dps-credential env:DPS");
     assert!(changes == 9 && warnings.contains("0ne1 links far.azure-devices.net"), "{changes} {warnings}");
     assert_eq!(
@@ -136,7 +136,7 @@ fn each_resource_group_or_tag_value_is_one_stamp() {
     for (index, value) in [(0, ""), (1, &format!("SharedAccessKey={CANARY}")), (6, "Blue"), (7, "blue ")] {
         hubs[index]["resource"]["tags"] = json!({ "Stamp": value });
     }
-    let site = Site::start(&hubs, &[]);
+    let site = DiscoveryBed::start(&hubs, &[]);
     assert_eq!(site.apply(&format!("--subscription {SECOND}")).0, 8 + 7);
     assert_eq!(site.hub("h2")["stamp"], "rg-1-9be8c1a8");
     assert_eq!(site.json("stamp get prod")["labels"], json!({}), "the stamp spans two regions");
@@ -162,7 +162,7 @@ fn every_omission_has_a_warning() {
         },
     });
     hubs[1]["resource"]["properties"] = Value::Null;
-    let site = Site::start(&hubs, &[]);
+    let site = DiscoveryBed::start(&hubs, &[]);
     let warnings = site.apply("").1;
     for omitted in ["GEN2", "IotHubs/new", "`blobs`", "`q6`", "`q7`"] {
         assert!(warnings.contains(omitted), "{omitted}: {warnings}");
@@ -174,7 +174,7 @@ fn every_omission_has_a_warning() {
 
 #[test]
 fn output_is_complete_or_empty() {
-    let site = Site::start(&[hub_in("a", SECOND, "g")], &[]);
+    let site = DiscoveryBed::start(&[hub_in("a", SECOND, "g")], &[]);
     for cloud in ["public", "government", "china"] {
         assert!(site.apply(&format!("--cloud {cloud}")).1.contains("has no hub"));
     }
@@ -205,7 +205,7 @@ fn output_is_complete_or_empty() {
 
 #[test]
 fn dps_that_lists_no_hubs_keeps_its_links() {
-    let site = Site::start(&[hub_in("a", FIRST, "g")], &[dps("0ne1", &["a"])]);
+    let site = DiscoveryBed::start(&[hub_in("a", FIRST, "g")], &[dps("0ne1", &["a"])]);
     site.apply("");
     let resource = json!({ "properties": { "iotHubs": [] } });
     site.control(
@@ -218,16 +218,16 @@ fn dps_that_lists_no_hubs_keeps_its_links() {
 }
 
 /// Starts with a scope that links `a` and `c`. Its DPS instance is in a namespace, and lists `a` and `b`.
-fn site_with_namespace() -> Site {
+fn site_with_namespace() -> DiscoveryBed {
     let mut instance = dps("0ne1", &["a", "b"]);
     instance["resource"]["properties"]["deviceRegistryNamespaces"] = json!([{ "resourceId": "/ns" }]);
-    let site = Site::start(&["a", "b", "c"].map(|name| hub_in(name, FIRST, "g")), &[instance]);
+    let site = DiscoveryBed::start(&["a", "b", "c"].map(|name| hub_in(name, FIRST, "g")), &[instance]);
     site.apply("");
     site.json("scope update 0ne1 --linked-hub a --linked-hub c");
     site
 }
 
-fn fail_dps_listing(site: &Site, status: u16, code: &str) {
+fn fail_dps_listing(site: &DiscoveryBed, status: u16, code: &str) {
     let body = json!({ "error": { "code": code, "message": "The api-version is invalid." } }).to_string();
     let fault = json!({ "operation": "arm.dps.list", "status": status, "body": body });
     site.control(json!({ "command": "fail_next", "fault": fault }));
@@ -285,7 +285,7 @@ fn only_new_hubs_of_national_clouds_get_their_service_names() {
     let hubs = hosts.map(|host| json!({ "host": host }));
     let mut instance = dps("0ne1", &[]);
     instance["hubs"] = json!(hubs);
-    let site = Site::start(&hubs, &[instance]);
+    let site = DiscoveryBed::start(&hubs, &[instance]);
     site.json("stamp create old");
     site.json("hub create old.azure-devices.us --stamp old");
     site.apply("");
@@ -301,7 +301,7 @@ fn only_new_hubs_of_national_clouds_get_their_service_names() {
 
 #[test]
 fn listing_stops_at_a_link_that_repeats() {
-    let site = Site::start(&[hub_in("a", FIRST, "g")], &[]);
+    let site = DiscoveryBed::start(&[hub_in("a", FIRST, "g")], &[]);
     for page in [1, 2, 1] {
         let path =
             format!("subscriptions/{FIRST}/providers/Microsoft.Devices/IotHubs?api-version=2023-06-30");
@@ -316,7 +316,7 @@ fn listing_stops_at_a_link_that_repeats() {
 
 #[test]
 fn listing_has_a_limit_of_items() {
-    let site = Site::start(&[], &[]);
+    let site = DiscoveryBed::start(&[], &[]);
     site.answer("arm.dps.list", &json!({ "value": vec![json!({ "properties": {} }); 10_001] }));
     let output = site.cli.run(&site.discover);
     assert!(output.code == Some(1) && output.err.contains("more than 10000 items"), "{:?}", output.code);
@@ -327,7 +327,7 @@ fn hub_details_are_read() {
     let mut hub = hub_in("a", FIRST, "rg(1)");
     hub["resource"]["ConsumerGroups"] = json!([{ "name": "a" }, { "name": "b" }, { "name": "c" }]);
     hub["resource"]["routingEndpointsHealth"] = json!([{ "endpointId": "1", "healthStatus": "dead" }]);
-    let site = Site::start(std::slice::from_ref(&hub), &[]);
+    let site = DiscoveryBed::start(std::slice::from_ref(&hub), &[]);
     site.runtime.block_on(async {
         let address = HostName::new(&site.emulator.https_address().to_string()).unwrap();
         let endpoints =
@@ -356,7 +356,7 @@ fn hub_details_are_read() {
 fn hub_that_is_not_active_gets_a_warning() {
     let mut hubs = [hub_in("a", FIRST, "a"), hub_in("b", FIRST, "b")];
     hubs[1]["resource"]["properties"] = json!({ "state": "DeletionFailed" });
-    let (_, warnings) = Site::start(&hubs, &[]).apply("");
+    let (_, warnings) = DiscoveryBed::start(&hubs, &[]).apply("");
     assert_eq!(warnings.lines().count(), 1, "{warnings}");
     assert!(warnings.contains("b.azure-devices.net is in the state DeletionFailed"), "{warnings}");
 }

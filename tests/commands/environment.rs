@@ -8,12 +8,12 @@ use berth_azure::{SasToken, Secret, SharedKey};
 use serde_json::Value;
 
 use super::migrate::bed_with_devices;
-use super::{CANARY, TIMEOUT, TestBed};
+use super::{CANARY, TIMEOUT, CommandBed};
 
 const LISTEN: &str = "--listen 127.0.0.1:0 --http-listen 127.0.0.1:0";
 const POLICY: &str = "permissions = [\"ServiceConnect\"]\nprimary_key = \"env:KEY\"\n";
 
-pub(super) fn berth(bed: &TestBed, line: &str) -> Command {
+pub(super) fn berth(bed: &CommandBed, line: &str) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_berth_under_test"));
     command.args(line.split(' ')).current_dir(bed.node.dir());
     command.env_clear().env("BERTH_ENDPOINTS", &bed.endpoint).env("KEY", CANARY);
@@ -46,7 +46,7 @@ fn log_until(command: &mut Command, text: &str) -> String {
 
 #[test]
 fn server_warns_about_log_level_and_shared_directory() {
-    let bed = TestBed::new();
+    let bed = CommandBed::new();
     let mut server = berth(&bed, &format!("server --data-dir . --peer-listen 127.0.0.1:0 {LISTEN}"));
     let log = log_until(server.env("BERTH_LOG", "verbose"), "the node serves");
     assert!(log.contains("`verbose`") && log.contains("is not empty"), "{log}");
@@ -55,7 +55,7 @@ fn server_warns_about_log_level_and_shared_directory() {
 }
 
 /// Returns the exit code of `SERVICE --check` with a configuration file and further flags.
-fn check(bed: &TestBed, service: &str, file: &str, flags: &str) -> Option<i32> {
+fn check(bed: &CommandBed, service: &str, file: &str, flags: &str) -> Option<i32> {
     bed.file("checked.toml", file);
     let line = format!("{service} --check --config checked.toml {flags}");
     berth(bed, line.trim()).output().unwrap().status.code()
@@ -63,7 +63,7 @@ fn check(bed: &TestBed, service: &str, file: &str, flags: &str) -> Option<i32> {
 
 #[test]
 fn flag_overrides_only_its_own_setting() {
-    let bed = TestBed::new();
+    let bed = CommandBed::new();
     let policy = format!("[policies.app]\n{POLICY}");
     for (service, tables) in [("server", ""), ("gateway", policy.as_str())] {
         let file = format!("listen = \"invalid\"\n{tables}");
@@ -74,7 +74,7 @@ fn flag_overrides_only_its_own_setting() {
 
 #[test]
 fn join_flag_overrides_bootstrap_in_file() {
-    let bed = TestBed::new();
+    let bed = CommandBed::new();
     let file = "bootstrap = \"invalid\"";
     assert_eq!(check(&bed, "server", file, ""), Some(2));
     assert_eq!(check(&bed, "server", file, "--join 127.0.0.1:9"), Some(0));
@@ -82,7 +82,7 @@ fn join_flag_overrides_bootstrap_in_file() {
 
 #[test]
 fn fatal_error_is_json_even_with_logging_off() {
-    let bed = TestBed::new();
+    let bed = CommandBed::new();
     let line = format!("server --peer-listen {} {LISTEN}", bed.endpoint);
     let output = berth(&bed, &line).env("BERTH_LOG", "off").output().unwrap();
     let record: Value = serde_json::from_slice(&output.stderr).unwrap();
@@ -92,7 +92,7 @@ fn fatal_error_is_json_even_with_logging_off() {
 
 #[test]
 fn usage_omits_flags_from_environment() {
-    let bed = TestBed::new();
+    let bed = CommandBed::new();
     let error = String::from_utf8(berth(&bed, "lookup").output().unwrap().stderr).unwrap();
     assert!(error.contains("Usage: berth lookup") && !error.contains("--endpoints"), "{error}");
 }
@@ -110,7 +110,7 @@ fn actor_defaults_to_system_user() {
 
 #[test]
 fn gateway_warns_about_hub_without_credential() {
-    let bed = TestBed::with_topology();
+    let bed = CommandBed::with_topology();
     let azure = "[azure.hub_credentials]\n\"h1.example\" = \"env:HUB\"\n";
     bed.file("gateway.toml", &format!("[policies.app]\n{POLICY}{azure}"));
     let mut gateway = berth(&bed, &format!("gateway --config gateway.toml {LISTEN}"));
@@ -121,7 +121,7 @@ fn gateway_warns_about_hub_without_credential() {
 
 #[test]
 fn token_uses_selected_policy_host_and_lifetime() {
-    let bed = TestBed::new();
+    let bed = CommandBed::new();
     bed.file(
         "gateway.toml",
         &format!("hosts = [\"gw.example\"]\n[policies.a]\n{POLICY}[policies.b]\n{POLICY}"),

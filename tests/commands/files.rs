@@ -8,31 +8,31 @@ mod random_edits;
 use berth_server::config::Settings;
 use serde_json::{Value, json};
 
-use super::{CANARY, CommandOutput, TestBed};
+use super::{CANARY, CommandOutput, CommandBed};
 
 /// Writes a file as `>` does in Windows PowerShell.
-fn utf16_file(bed: &TestBed, name: &str, text: &str) -> String {
+fn utf16_file(bed: &CommandBed, name: &str, text: &str) -> String {
     let path = bed.file(name, "");
     let text = format!("\u{feff}{}", text.replace('\n', "\r\n"));
     std::fs::write(&path, text.encode_utf16().flat_map(u16::to_le_bytes).collect::<Vec<_>>()).unwrap();
     path
 }
 
-fn import(bed: &TestBed, records: &Value, flags: &[&str]) -> CommandOutput {
+fn import(bed: &CommandBed, records: &Value, flags: &[&str]) -> CommandOutput {
     let file = utf16_file(bed, "az.txt", &format!("{records:#}"));
     let output = bed.berth(&[&["import", &file], flags].concat());
     assert!(!format!("{}{}", output.out, output.err).contains(&CANARY[..8]));
     output
 }
 
-fn fields(bed: &TestBed, id: &str, names: &[&str]) -> Value {
+fn fields(bed: &CommandBed, id: &str, names: &[&str]) -> Value {
     let device = bed.json(&["device", "get", id]);
     names.iter().map(|name| device[name].clone()).collect()
 }
 
 #[test]
 fn dps_records_give_registration_ids_and_hubs() {
-    let bed = TestBed::with_topology();
+    let bed = CommandBed::with_topology();
     bed.json(&["scope", "create", "0ne1"]);
     bed.json(&["device", "assign", "fan-3", "--hub", "h2.example", "--status", "disabled"]);
     let keys = json!({"symmetricKey": {"primaryKey": CANARY}});
@@ -55,7 +55,7 @@ fn dps_records_give_registration_ids_and_hubs() {
 
 #[test]
 fn edge_labels_keep_other_labels_and_survive_a_resume() {
-    let bed = TestBed::with_topology();
+    let bed = CommandBed::with_topology();
     bed.json(&["device", "assign", "gate", "--hub", "h2.example", "--label", "ring=1"]);
     let scope = "ms-azure-iot-edge://gate-1";
     let twins = json!([
@@ -80,7 +80,7 @@ fn edge_labels_keep_other_labels_and_survive_a_resume() {
 
 #[test]
 fn hub_state_export_gives_status_parent_and_tags() {
-    let bed = TestBed::with_topology();
+    let bed = CommandBed::with_topology();
     let state = json!({"arm": {"resources": vec![CANARY; 200]}, "configurations": {}, "devices": {"leaf": {
         "identity": {"authentication": {"symmetricKey": {"primaryKey": CANARY}}, "status": "disabled"},
         "modules": {"m": {"identity": {}}},
@@ -95,7 +95,7 @@ fn hub_state_export_gives_status_parent_and_tags() {
 
 #[test]
 fn records_that_are_not_devices_change_nothing() {
-    let bed = TestBed::with_topology();
+    let bed = CommandBed::with_topology();
     let records = json!([
         {"id": "old", "status": "enabled", "importMode": "DeleteIfMatchETag"},
         {"id": "rollout", "content": {}, "targetCondition": "*", "importMode": "createOrUpdateIfMatchETag"},
@@ -115,7 +115,7 @@ fn records_that_are_not_devices_change_nothing() {
 
 #[test]
 fn powershell_csv_gives_edge_roles() {
-    let bed = TestBed::with_topology();
+    let bed = CommandBed::with_topology();
     let rows = "Id,Status,Scope\nfan,Enabled,\ngate,Enabled,ms-azure-iot-edge://gate-63\n\
                 leaf,Disabled,ms-azure-iot-edge://gate-63\n";
     bed.json(&["import", &utf16_file(&bed, "devices.csv", rows), "--hub", "h1.example"]);
@@ -127,7 +127,7 @@ fn powershell_csv_gives_edge_roles() {
 
 #[test]
 fn only_an_export_job_enables_a_device_without_a_status() {
-    let bed = TestBed::with_topology();
+    let bed = CommandBed::with_topology();
     bed.json(&["device", "assign", "fan", "--hub", "h1.example", "--status", "disabled"]);
     for record in
         [json!({"id": "fan"}), json!({"id": "fan", "etag": "AA=="}), json!({"Id": "fan", "tags": {}})]
@@ -142,7 +142,7 @@ fn only_an_export_job_enables_a_device_without_a_status() {
 
 #[test]
 fn tag_that_no_record_has_removes_no_labels() {
-    let bed = TestBed::with_topology();
+    let bed = CommandBed::with_topology();
     bed.json(&["device", "assign", "fan", "--hub", "h1.example", "--label", "ring=1"]);
     let twins = json!([{"id": "new", "tags": {}}, {"id": "fan", "tags": {"site": {"ring": 2}, "zone": "a"}}]);
     let run = |tags: &[&str]| import(&bed, &twins, &[&["--hub", "h1.example"], tags].concat());
@@ -157,7 +157,7 @@ fn tag_that_no_record_has_removes_no_labels() {
 
 #[test]
 fn error_log_of_an_import_job_creates_no_devices() {
-    let bed = TestBed::with_topology();
+    let bed = CommandBed::with_topology();
     for log in [
         r#"{"deviceId":"fan","errorCode":409001,"errorStatus":"exists"}"#,
         "DeviceId,ErrorCode,ErrorStatus\nfan,DeviceAlreadyExists,exists",
@@ -170,7 +170,7 @@ fn error_log_of_an_import_job_creates_no_devices() {
 
 #[test]
 fn every_command_reports_suspect_ids_in_its_json() {
-    let bed = TestBed::with_topology();
+    let bed = CommandBed::with_topology();
     let file = bed.file("fans.csv", "device_id,status\nfan-1,enabled\nfan-2,enabled\nSumme,\n");
     for command in [
         "import --hub h1.example",
@@ -188,7 +188,7 @@ fn every_command_reports_suspect_ids_in_its_json() {
 
 #[test]
 fn exports_round_trip_and_serve_as_id_files() {
-    let bed = TestBed::with_topology();
+    let bed = CommandBed::with_topology();
     let sheet = "Inventory;;\nDevice ID;Status;Owner\na,1;Enabled;me\n#2;Enabled;\ndevice_id;Enabled;\n";
     let sheet = utf16_file(&bed, "sheet.csv", sheet);
     bed.berth(&["import", &sheet, "--hub", "h1.example"]).assert_exit(0, &["`Owner`", "title rows"]);
@@ -205,7 +205,7 @@ fn exports_round_trip_and_serve_as_id_files() {
 
 #[test]
 fn topology_and_configuration_may_be_utf16() {
-    let bed = TestBed::new();
+    let bed = CommandBed::new();
     bed.json(&["apply", "-f", &utf16_file(&bed, "T.JSON", r#"{"stamps": [{"name": "a"}]}"#)]);
     assert_eq!(bed.json(&["stamp", "list"])[0]["name"], "a");
     let file = utf16_file(&bed, "berth.toml", "listen = '127.0.0.1:1'\n");
@@ -215,7 +215,7 @@ fn topology_and_configuration_may_be_utf16() {
 
 #[test]
 fn pruning_with_an_empty_file_needs_confirmation() {
-    let bed = TestBed::with_topology();
+    let bed = CommandBed::with_topology();
     let file = bed.file("empty.toml", "# no objects\n");
     bed.assert_fails(1, &["apply", "--prune", "-f", &file], &["--allow-empty"]);
     let applied = bed.json(&["apply", "--prune", "--allow-empty", "-f", &file]);
@@ -224,7 +224,7 @@ fn pruning_with_an_empty_file_needs_confirmation() {
 
 #[test]
 fn csv_export_escapes_formulas_only_on_request() {
-    let bed = TestBed::with_topology();
+    let bed = CommandBed::with_topology();
     let ids = ["=1+1", "+1", "-1", "@a"];
     let rows = ids.map(|id| format!("{id},-k=v\n")).concat();
     let file = bed.file("devices.csv", &format!("device_id,labels\n{rows}a=b,k=-1\n"));

@@ -4,7 +4,7 @@ use std::time::Instant;
 
 use serde_json::{Value, json};
 
-use super::{CommandOutput, OutputBuffer, TIMEOUT, TestBed, berth_at};
+use super::{CommandOutput, OutputBuffer, TIMEOUT, CommandBed, berth_at};
 
 const MANUAL: &str = include_str!("../../docs/operations.md");
 const DEPLOY: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../deploy/");
@@ -26,7 +26,7 @@ fn commands() -> Vec<Vec<String>> {
 
 #[test]
 fn everyday_commands_work_in_order() {
-    let bed = TestBed::new();
+    let bed = CommandBed::new();
     let devices = bed.node.dir().join("devices.jsonl").display().to_string();
     let commands = commands();
     assert!(commands.len() > 18, "{commands:?}");
@@ -60,7 +60,7 @@ fn everyday_commands_work_in_order() {
 
 #[test]
 fn import_counts_every_line_once() {
-    let bed = TestBed::with_topology();
+    let bed = CommandBed::with_topology();
     let rows: String = (0..2_500).map(|no| format!("d{no}\n")).collect();
     let file = bed.file("ids.csv", &format!("device_id\n{rows}"));
     let nowhere = ["import", &file, "--hub", "nowhere.example"];
@@ -85,7 +85,7 @@ fn import_counts_every_line_once() {
 
 #[test]
 fn invalid_value_is_a_usage_error_without_field_path() {
-    let bed = TestBed::with_topology();
+    let bed = CommandBed::with_topology();
     for (args, fragment) in [
         (vec!["lookup", "bad id"], "berth: device ID `bad id` has"),
         (vec!["lookup", "d1", "bad id"], "berth: device ID `bad id` has"),
@@ -106,7 +106,7 @@ fn invalid_value_is_a_usage_error_without_field_path() {
 
 #[test]
 fn json_output_is_valid_for_empty_and_failed_results() {
-    let bed = TestBed::with_topology();
+    let bed = CommandBed::with_topology();
     assert_eq!(bed.json(&["export"]), json!([]));
     for device in ["a", "b"] {
         bed.json(&["device", "assign", device, "--hub", "h1.example"]);
@@ -120,7 +120,7 @@ fn json_output_is_valid_for_empty_and_failed_results() {
 
 #[test]
 fn actor_is_recorded_in_history() {
-    let bed = TestBed::with_topology();
+    let bed = CommandBed::with_topology();
     bed.json(&["device", "assign", "a", "--hub", "h1.example"]);
     let create = ["migrate", "create", "--cut-over", "--to-hub", "h2.example", "a", "--actor", "alice"];
     let created = bed.json(&create);
@@ -137,7 +137,7 @@ fn unavailable_errors_name_the_cause() {
     assert!(lines[0].starts_with("Cannot connect to 127.0.0.1:1 yet"), "{err}");
     assert!(lines[1].contains("`berth server`") && lines[1].contains("BERTH_ENDPOINTS"), "{err}");
 
-    let bed = TestBed::with_topology();
+    let bed = CommandBed::with_topology();
     let token = bed.json(&["device", "assign", "a", "--hub", "h1.example"])["header"]["token"].clone();
     let (cluster, revision) = token.as_str().unwrap().split_at(42);
     let ahead = u64::from_str_radix(revision, 16).unwrap() + 50;

@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 
 use super::environment::{KillOnDrop, berth};
 use super::migrate::{bed_with_devices, until_phase};
-use super::{TestBed, berth_at};
+use super::{CommandBed, berth_at};
 
 /// Central European time, as a rule that needs no zone files.
 const BERLIN: &str = "CET-1CEST,M3.5.0,M10.5.0/3";
@@ -18,7 +18,7 @@ fn words(line: &str) -> Vec<&str> {
     line.split_whitespace().collect()
 }
 
-fn events(bed: &TestBed, flags: &str) -> Vec<Value> {
+fn events(bed: &CommandBed, flags: &str) -> Vec<Value> {
     let output = bed.berth(&words(&format!("watch --stop-at-head --json {flags}")));
     output.assert_exit(0, &[]);
     let all = output.out.lines().map(|line| serde_json::from_str::<Value>(line).unwrap());

@@ -5,7 +5,7 @@ use std::net::TcpStream;
 
 use serde_json::{Value, json};
 
-use super::TestBed;
+use super::CommandBed;
 
 const TOPOLOGY: &str = r#"
 stamps = [{ name = "a", cost = { currency = "EUR", fixed_per_month = 10, per_device_month = 0 } }, { name = "b" }]
@@ -44,8 +44,8 @@ impl Response {
     }
 }
 
-fn start() -> TestBed {
-    let bed = TestBed::new();
+fn start() -> CommandBed {
+    let bed = CommandBed::new();
     bed.json(&["apply", "-f", &bed.file("topology.toml", TOPOLOGY)]);
     for id in ["d1", "d2", "d3", ODD_ID] {
         send(
@@ -60,7 +60,7 @@ fn start() -> TestBed {
 }
 
 /// Sends a request with `Content-Type: application/json`, unless `headers` starts with another type.
-fn send(bed: &TestBed, line: &str, headers: &[&str], body: &str) -> Response {
+fn send(bed: &CommandBed, line: &str, headers: &[&str], body: &str) -> Response {
     let mut stream = TcpStream::connect(&bed.endpoint).unwrap();
     let extra: String = headers.iter().flat_map(|header| [header, "\r\n"]).collect();
     let fixed = "host: localhost\r\nconnection: close\r\ncontent-type: application/json";
@@ -76,13 +76,13 @@ fn send(bed: &TestBed, line: &str, headers: &[&str], body: &str) -> Response {
     }
 }
 
-fn get(bed: &TestBed, path: &str) -> Response {
+fn get(bed: &CommandBed, path: &str) -> Response {
     send(bed, &format!("GET {path}"), &[], "")
 }
 
 /// Compares a response with a command's JSON output, except for values that change with time.
 #[track_caller]
-fn assert_same(bed: &TestBed, response: Response, command: &str) {
+fn assert_same(bed: &CommandBed, response: Response, command: &str) {
     let stable = |mut document: Value| {
         if let Some(header) = document.get_mut("header") {
             header["age_bound_ms"].take();
@@ -339,7 +339,7 @@ fn listed_cut_over_moves_and_returns_devices() {
 }
 
 /// Reads a watch to its end, and returns each server-sent event's ID and document.
-fn watch(bed: &TestBed, query: &str, last_id: &str) -> Vec<(Option<String>, Value)> {
+fn watch(bed: &CommandBed, query: &str, last_id: &str) -> Vec<(Option<String>, Value)> {
     let mut stream = TcpStream::connect(&bed.endpoint).unwrap();
     // HTTP/1.0 has no chunks to decode.
     let headers = format!("accept: text/event-stream\r\nlast-event-id: {last_id}");

@@ -2,14 +2,14 @@
 
 use serde_json::{Value, json};
 
-use super::{CommandOutput, TestBed};
+use super::{CommandOutput, CommandBed};
 
 const EAST: &str = "east.azure-devices.net";
 const WEST: &str = "west.azure-devices.net";
 
 /// Starts a node with two hubs in one stamp, and with the device `d1` on the first.
-fn bed_with(more_hubs: &[(&str, &str)]) -> TestBed {
-    let bed = TestBed::new();
+fn bed_with(more_hubs: &[(&str, &str)]) -> CommandBed {
+    let bed = CommandBed::new();
     let hubs = [(EAST, "rg"), (WEST, "rg")].into_iter().chain(more_hubs.iter().copied());
     let hubs: Value = hubs.map(|(name, stamp)| json!({ "name": name, "stamp": stamp })).collect();
     let topology = json!({ "stamps": [{ "name": "rg" }, { "name": "north" }], "hubs": hubs });
@@ -18,11 +18,11 @@ fn bed_with(more_hubs: &[(&str, &str)]) -> TestBed {
     bed
 }
 
-fn run(bed: &TestBed, line: &str) -> CommandOutput {
+fn run(bed: &CommandBed, line: &str) -> CommandOutput {
     bed.berth(&Vec::from_iter(line.split(' ')))
 }
 
-fn document(bed: &TestBed, line: &str) -> Value {
+fn document(bed: &CommandBed, line: &str) -> Value {
     bed.json(&Vec::from_iter(line.split(' ')))
 }
 

@@ -5,10 +5,10 @@ use std::process::Command;
 use clap::error::ErrorKind;
 use serde_json::{Value, json};
 
-use super::{CANARY, CommandOutput, TestBed};
+use super::{CANARY, CommandOutput, CommandBed};
 
 /// Runs a line in a shell whose `BERTH_ENDPOINTS` names no cluster. `$AT` is the node's address.
-fn shell(bed: &TestBed, line: &str) -> CommandOutput {
+fn shell(bed: &CommandBed, line: &str) -> CommandOutput {
     let mut shell = Command::new("sh");
     shell.args([
         "-c",
@@ -23,7 +23,7 @@ fn shell(bed: &TestBed, line: &str) -> CommandOutput {
 
 #[test]
 fn pasted_commands_address_the_same_cluster() {
-    let bed = TestBed::with_topology();
+    let bed = CommandBed::with_topology();
     bed.file("ids.txt", "d1\n");
     let paste = |line: &str, lead: &str, end: char| {
         let output = shell(&bed, line);
@@ -46,7 +46,7 @@ fn pasted_commands_address_the_same_cluster() {
 
 #[test]
 fn stored_text_gets_no_connection_flags() {
-    let (bed, text) = (TestBed::with_topology(), "see `berth status`");
+    let (bed, text) = (CommandBed::with_topology(), "see `berth status`");
     bed.json(&[
         "device",
         "assign",
@@ -98,7 +98,7 @@ fn no_selector_accepts_an_empty_value() {
 
 #[test]
 fn iot_central_lists_keep_disabled_devices_and_report_further_pages() {
-    let bed = TestBed::with_topology();
+    let bed = CommandBed::with_topology();
     let import = |text: &str| bed.json(&["import", &bed.file("list", text), "--hub", "h1.example"]);
     let status = |id| bed.json(&["device", "get", id])["status"].clone();
     let page = |enabled: bool, link: Value| json!({"value": [{"id": "k1", "etag": "a", "enabled": enabled}], "nextLink": link});
@@ -116,7 +116,7 @@ fn iot_central_lists_keep_disabled_devices_and_report_further_pages() {
 
 #[test]
 fn event_id_is_not_a_device_id() {
-    let bed = TestBed::with_topology();
+    let bed = CommandBed::with_topology();
     for text in
         [r#"[{"id":"e1","eventType":"t"}]"#, r#"{"specversion":"1.0","id":"e1"}"#, "id,eventType\ne1,t\n"]
     {
@@ -128,7 +128,7 @@ fn event_id_is_not_a_device_id() {
 
 #[test]
 fn label_lists_and_unknown_zones_cause_warnings() {
-    let bed = TestBed::with_topology();
+    let bed = CommandBed::with_topology();
     for (label, warns) in [("a=1,b=2", true), ("a=1 b=2", true), ("a=Bonn, DE", false)] {
         assert_eq!(bed.berth(&["device", "list", "--label", label]).err.contains("as one label"), warns);
     }
@@ -142,7 +142,7 @@ fn label_lists_and_unknown_zones_cause_warnings() {
 
 #[test]
 fn label_with_an_operator_or_a_pattern_is_questioned() {
-    let bed = TestBed::with_topology();
+    let bed = CommandBed::with_topology();
     for label in ["line==4", "line=~4", "line=>4", "line=4*", "line='4'", "line= 4"] {
         bed.berth(&["device", "list", "--label", label]).assert_exit(0, &[label, "exact value"]);
     }
@@ -151,7 +151,7 @@ fn label_with_an_operator_or_a_pattern_is_questioned() {
 
 #[test]
 fn file_without_objects_causes_a_warning() {
-    let bed = TestBed::with_topology();
+    let bed = CommandBed::with_topology();
     for format in ["table", "json"] {
         shell(&bed, &format!("true | berth apply -f - -o {format} --endpoints $AT"))
             .assert_exit(0, &["has no objects"]);
@@ -160,7 +160,7 @@ fn file_without_objects_causes_a_warning() {
 
 #[test]
 fn repeated_run_suggests_watching_the_first() {
-    let bed = TestBed::with_topology();
+    let bed = CommandBed::with_topology();
     bed.json(&["device", "assign", "d1", "--hub", "h1.example"]);
     bed.json(&["migrate", "create", "d1", "--to", "h2.example"]);
     bed.json(&["migrate", "start", "1", "--accept-no-lever"]);
@@ -171,7 +171,7 @@ fn repeated_run_suggests_watching_the_first() {
 
 #[test]
 fn unfinished_completion_is_called_completing() {
-    let bed = TestBed::with_topology();
+    let bed = CommandBed::with_topology();
     bed.json(&["device", "assign", "d1", "--hub", "h1.example"]);
     bed.json(&["migrate", "create", "d1", "--to", "h2.example", "--cut-over"]);
     bed.json(&["migrate", "start", "1", "--accept-no-lever"]);

@@ -5,35 +5,35 @@ use std::os::unix::fs::PermissionsExt;
 
 use serde_json::{Value, json};
 
-use super::{CommandOutput, TestBed};
+use super::{CommandOutput, CommandBed};
 
 /// Each command that sets labels, with the one that shows them.
 const SETTERS: [(&str, [&str; 3]); 2] =
     [("device assign d", ["device", "get", "d"]), ("stamp update prod-1", ["stamp", "get", "prod-1"])];
 
-fn start() -> TestBed {
-    let bed = TestBed::with_topology();
+fn start() -> CommandBed {
+    let bed = CommandBed::with_topology();
     assert_quiet(&bed, "device assign d --create --hub h1.example --label a=1 --label b=2");
     assert_quiet(&bed, "stamp update prod-1 --label a=1 --label b=2");
     bed
 }
 
-fn run(bed: &TestBed, line: &str) -> CommandOutput {
+fn run(bed: &CommandBed, line: &str) -> CommandOutput {
     bed.berth(&Vec::from_iter(line.split_whitespace()))
 }
 
-fn assert_quiet(bed: &TestBed, line: &str) {
+fn assert_quiet(bed: &CommandBed, line: &str) {
     let output = run(bed, line);
     assert_eq!((output.code, output.err.as_str()), (0, ""), "{line}");
 }
 
-fn assert_names_loss(bed: &TestBed, line: &str, loss: &str) {
+fn assert_names_loss(bed: &CommandBed, line: &str, loss: &str) {
     run(bed, &format!("{line} --dry-run")).assert_exit(0, &[&format!("would lose {loss};")]);
     run(bed, &format!("{line} --json")).assert_exit(0, &[&format!("lost {loss};")]);
     assert_quiet(bed, line);
 }
 
-fn labels(bed: &TestBed, get: [&str; 3]) -> Value {
+fn labels(bed: &CommandBed, get: [&str; 3]) -> Value {
     bed.json(&get)["labels"].clone()
 }
 
@@ -110,7 +110,7 @@ fn setter_with_two_values_of_a_label_warns_and_uses_the_last() {
 
 #[test]
 fn renewal_names_dropped_hosts_and_changed_lifetimes() {
-    let bed = TestBed::new();
+    let bed = CommandBed::new();
     let dir = bed.node.dir().join("certs").display().to_string();
     assert_quiet(&bed, &format!("certs create {dir} --client app --days 1 --host a.example,::1"));
     assert_quiet(&bed, &format!("certs renew {dir} --days 1 --host A.example,0::1,b.example"));
@@ -133,7 +133,7 @@ fn export_keeps_the_mode_of_its_file() {
 
 #[test]
 fn benchmark_warns_only_beside_other_hubs() {
-    for (bed, warns) in [(TestBed::new(), false), (start(), true)] {
+    for (bed, warns) in [(CommandBed::new(), false), (start(), true)] {
         let output = run(&bed, "bench import --devices 10");
         assert_eq!((output.code, output.err.contains("has other hubs")), (0, warns), "{}", output.err);
     }
@@ -141,7 +141,7 @@ fn benchmark_warns_only_beside_other_hubs() {
 
 #[test]
 fn repeated_request_loses_no_label() {
-    let bed = TestBed::with_topology();
+    let bed = CommandBed::with_topology();
     let first = format!(
         "device assign d --if-absent --hub h1.example --label a=1 --request-id {}",
         uuid::Uuid::now_v7()

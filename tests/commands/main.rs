@@ -35,7 +35,7 @@ const CANARY: &str = "Q0FOQVJZLWtleS10aGF0LW11c3QtbmV2ZXItYXBwZWFy";
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A single-node cluster. Tests write their files next to its data directory.
-struct TestBed {
+struct CommandBed {
     node: BlockingNode,
     endpoint: String,
 }
@@ -76,7 +76,7 @@ impl Write for OutputBuffer {
     }
 }
 
-impl TestBed {
+impl CommandBed {
     fn new() -> Self {
         let node = NodeBuilder::default().start_blocking();
         Self { endpoint: node.endpoint(), node }
@@ -143,7 +143,7 @@ fn berth_at(endpoint: &str, args: &[&str]) -> CommandOutput {
 
 #[test]
 fn apply_is_idempotent_and_supports_dry_run() {
-    let bed = TestBed::new();
+    let bed = CommandBed::new();
     let file = bed.file(
         "t.yaml",
         "stamps:\n  - name: a\n    capacity: { soft: 5 }\nhubs:\n  - { name: h.x, stamp: a }\n",
@@ -166,7 +166,7 @@ fn apply_is_idempotent_and_supports_dry_run() {
 
 #[test]
 fn report_returns_the_current_mapping() {
-    let bed = TestBed::with_topology();
+    let bed = CommandBed::with_topology();
     let created = bed.json(&["device", "assign", "pump-1", "--hub", "h1.example"]);
     let old = created["epoch"].as_u64().unwrap().to_string();
     let epoch = bed.json(&["device", "assign", "pump-1", "--hub", "h2.example"])["epoch"]
@@ -197,7 +197,7 @@ fn report_returns_the_current_mapping() {
 
 #[test]
 fn reconcile_commands_work_without_credentials() {
-    let bed = TestBed::with_topology();
+    let bed = CommandBed::with_topology();
     bed.json(&["device", "assign", "pump-1", "--hub", "h1.example"]);
     // A device without a scope cannot be verified with DPS.
     let output = bed.berth(&["reconcile", "device", "pump-1", "--output", "json"]);
@@ -234,7 +234,7 @@ fn reconcile_commands_work_without_credentials() {
 
 #[test]
 fn devices_are_assigned_looked_up_moved_listed_and_removed() {
-    let bed = TestBed::with_topology();
+    let bed = CommandBed::with_topology();
     let created =
         bed.json(&["device", "assign", "pump-1", "--hub", "h1.example", "--label", "ring=1", "--if-absent"]);
     assert_eq!(created["created"], true);
@@ -279,7 +279,7 @@ fn devices_are_assigned_looked_up_moved_listed_and_removed() {
 
 #[test]
 fn hub_export_imports_and_round_trips_without_keys() {
-    let bed = TestBed::with_topology();
+    let bed = CommandBed::with_topology();
     let mut text = String::new();
     for no in 0..5_000 {
         let status = if no % 100 == 7 { "disabled" } else { "enabled" };
@@ -294,7 +294,7 @@ fn hub_export_imports_and_round_trips_without_keys() {
     let stopped = bed.berth(&["import", &file, "--format", "iothub", "--hub", "h1.example"]);
     assert_eq!(stopped.code, 1);
     assert!(stopped.err.contains("line 5001") && stopped.err.contains("--from-chunk 3"), "{}", stopped.err);
-    let devices = |bed: &TestBed| bed.json(&["cluster", "status"])["devices"].as_u64();
+    let devices = |bed: &CommandBed| bed.json(&["cluster", "status"])["devices"].as_u64();
     assert_eq!(devices(&bed), Some(4_000), "the chunks before the one with the bad line are written");
     let args = [
         "import",
@@ -347,7 +347,7 @@ fn has_bytes(path: &Path, bytes: &[u8]) -> bool {
 
 #[test]
 fn import_refuses_a_connection_string_without_quoting_it() {
-    let bed = TestBed::with_topology();
+    let bed = CommandBed::with_topology();
     let id = "HostName=h1;DeviceId=p1;SharedAccessKey=abc=";
     for (name, text, flags) in [
         ("ids.json", format!("[\"{id}\"]"), &[][..]),
@@ -364,7 +364,7 @@ fn import_refuses_a_connection_string_without_quoting_it() {
 
 #[test]
 fn import_dry_run_reports_bad_lines_and_writes_nothing() {
-    let bed = TestBed::with_topology();
+    let bed = CommandBed::with_topology();
     let file = bed.file(
         "d.csv",
         "device_id,hub\na,h2.example\nb,nowhere.example\nc c,h1.example\nd,h2.example\ne,h1.example,x\n",
@@ -382,7 +382,7 @@ fn import_dry_run_reports_bad_lines_and_writes_nothing() {
 
 #[test]
 fn registration_lookup_returns_one_row_per_id() {
-    let bed = TestBed::with_topology();
+    let bed = CommandBed::with_topology();
     assert_eq!(bed.berth(&["scope", "create", "0ne1"]).code, 0);
     for (device, status) in [("a", "assigned"), ("b", "disabled"), ("c", "assigned"), ("e", "enrolling")] {
         let args = ["device", "assign", device, "--hub", "h1.example", "--scope", "0ne1", "--status", status];
@@ -409,7 +409,7 @@ fn registration_lookup_returns_one_row_per_id() {
 #[test]
 fn import_reports_every_bad_line_number() {
     const LINES: usize = 4_300;
-    let bed = TestBed::with_topology();
+    let bed = CommandBed::with_topology();
     let row = |n: usize| match n % 2 {
         0 => format!("device-{n},nowhere.example\n"),
         _ => format!("device {n},h1.example\n"),
@@ -431,7 +431,7 @@ fn import_reports_every_bad_line_number() {
 
 #[test]
 fn full_or_cordoned_hub_rejects_new_devices() {
-    let bed = TestBed::with_topology();
+    let bed = CommandBed::with_topology();
     for no in 0..3 {
         bed.json(&["device", "assign", &format!("d{no}"), "--hub", "h2.example"]);
     }
@@ -470,14 +470,14 @@ struct ObjectCase {
 }
 
 impl ObjectCase {
-    fn count(&self, bed: &TestBed) -> usize {
+    fn count(&self, bed: &CommandBed) -> usize {
         let list = bed.json(&[self.kind, "list"]);
         let names = list.as_array().unwrap().iter().filter_map(|row| row.get("name").or(row.get("key")));
         names.filter(|name| *name == self.name).count()
     }
 
     /// Creates, reads, updates and deletes the object.
-    fn check_lifecycle(&self, bed: &TestBed) {
+    fn check_lifecycle(&self, bed: &CommandBed) {
         let Self { kind, name, .. } = *self;
         let create = [[kind, "create", name].as_slice(), self.new].concat();
         let dry_run = bed.berth(&[create.as_slice(), &["--dry-run"]].concat());
@@ -507,7 +507,7 @@ impl ObjectCase {
 
 #[test]
 fn topology_objects_support_create_read_update_delete() {
-    let bed = TestBed::with_topology();
+    let bed = CommandBed::with_topology();
     bed.json(&["stamp", "create", "prod-2"]);
     for (kind, name, new, change, field, changed) in [
         ("stamp", "s-1", [].as_slice(), ["--label", "ring=2"].as_slice(), "/labels/ring", "2".into()),
@@ -524,7 +524,7 @@ fn topology_objects_support_create_read_update_delete() {
 
 #[test]
 fn cluster_status_and_digest_describe_the_node() {
-    let bed = TestBed::with_topology();
+    let bed = CommandBed::with_topology();
     let status = bed.json(&["cluster", "status"]);
     assert_eq!(status["nodes"].as_array().unwrap().len(), 1);
     assert_eq!(status["nodes"][0]["client_address"], bed.endpoint.as_str());

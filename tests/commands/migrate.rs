@@ -5,13 +5,13 @@ use std::time::Instant;
 use berth_client::{Client, Options, v1};
 use serde_json::{Value, json};
 
-use super::{CommandOutput, TIMEOUT, TestBed};
+use super::{CommandOutput, TIMEOUT, CommandBed};
 
 const CUT_OVER: [&str; 4] = ["migrate", "create", "--cut-over", "--to-hub"];
 
 /// A topology of three hubs, with a route, and devices `d0` to `dN` on the first hub.
-pub(super) fn bed_with_devices(devices: usize) -> TestBed {
-    let bed = TestBed::new();
+pub(super) fn bed_with_devices(devices: usize) -> CommandBed {
+    let bed = CommandBed::new();
     let file = bed.file(
         "topology.toml",
         "[[stamps]]\nname = \"test-1\"\n[[stamps]]\nname = \"prod-1\"\n[[hubs]]\nname = \"h1.example\"\n\
@@ -29,12 +29,12 @@ fn create_args<'a>(rest: &[&'a str]) -> Vec<&'a str> {
     [CUT_OVER.as_slice(), rest].concat()
 }
 
-fn status(bed: &TestBed, number: &str) -> Value {
+fn status(bed: &CommandBed, number: &str) -> Value {
     bed.json(&["migrate", "status", number])
 }
 
 /// Polls the status until `condition` holds.
-fn until(bed: &TestBed, number: &str, condition: impl Fn(&Value) -> bool) -> Value {
+fn until(bed: &CommandBed, number: &str, condition: impl Fn(&Value) -> bool) -> Value {
     let started = Instant::now();
     loop {
         let status_json = status(bed, number);
@@ -46,11 +46,11 @@ fn until(bed: &TestBed, number: &str, condition: impl Fn(&Value) -> bool) -> Val
     }
 }
 
-pub(super) fn until_phase(bed: &TestBed, number: &str, phase: &str) -> Value {
+pub(super) fn until_phase(bed: &CommandBed, number: &str, phase: &str) -> Value {
     until(bed, number, |status_json| status_json["phase"] == phase)
 }
 
-fn hubs(bed: &TestBed, ids: &[&str]) -> Vec<String> {
+fn hubs(bed: &CommandBed, ids: &[&str]) -> Vec<String> {
     let args = [["lookup"].as_slice(), ids, &["--output", "jsonl"]].concat();
     let output = bed.berth(&args);
     assert_eq!(output.code, 0, "{}", output.err);
@@ -64,7 +64,7 @@ fn parse_json(output: &CommandOutput) -> Value {
 }
 
 /// Creates a migration with an empty device list, as an interrupted staging leaves it. Returns its number.
-fn create_empty(bed: &TestBed) -> String {
+fn create_empty(bed: &CommandBed) -> String {
     let target = v1::migration_place::Place::Hub("h2.example".to_owned());
     let spec = v1::MigrationSpec {
         mode: v1::MigrationMode::CutOver.into(),
@@ -152,7 +152,7 @@ fn cut_over_moves_devices_wave_by_wave() {
     assert_eq!((&started["phase"], &started["done"]), (&json!("MOVING"), &json!("started")));
     assert_eq!(hubs(&bed, &["d0", "d1"]).len(), 2);
     let moved =
-        |bed: &TestBed| bed.json(&["device", "list", "--hub", "h2.example"]).as_array().unwrap().len();
+        |bed: &CommandBed| bed.json(&["device", "list", "--hub", "h2.example"]).as_array().unwrap().len();
     assert_eq!(moved(&bed), 50, "the canary goes first");
     let next = "`berth migrate release 1` starts the next wave";
     bed.assert_fails(1, &["migrate", "start", "1"], &["is MOVING", "cannot be started", next]);

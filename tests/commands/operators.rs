@@ -3,17 +3,17 @@
 use serde_json::{Value, json};
 
 use super::migrate::bed_with_devices;
-use super::{CommandOutput, TestBed};
+use super::{CommandOutput, CommandBed};
 
 fn split_args(line: &str) -> Vec<&str> {
     line.split(' ').collect()
 }
 
-fn run(bed: &TestBed, line: &str) -> CommandOutput {
+fn run(bed: &CommandBed, line: &str) -> CommandOutput {
     bed.berth(&split_args(line))
 }
 
-fn value(bed: &TestBed, line: &str) -> Value {
+fn value(bed: &CommandBed, line: &str) -> Value {
     bed.json(&split_args(line))
 }
 
@@ -40,7 +40,7 @@ fn aliases_match_their_commands() {
 
 #[test]
 fn unknown_commands_get_safe_hints() {
-    let bed = TestBed::new();
+    let bed = CommandBed::new();
     for (line, hint) in
         [("start", "berth server"), ("snapshot", "berth backup"), ("device remvoe a", "'remove'")]
     {
@@ -97,7 +97,7 @@ fn move_and_assign_choose_a_hub_of_a_stamp() {
 
 #[test]
 fn apply_shows_costs_as_the_file_states_them() {
-    let bed = TestBed::new();
+    let bed = CommandBed::new();
     let file = |fixed: &str| {
         let cost = format!("{{ currency = 'EUR', fixed_per_month = {fixed}, per_device_month = 0.02 }}");
         bed.file(

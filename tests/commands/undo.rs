@@ -8,15 +8,15 @@ use berth_server::config::{Settings, StoreSettings};
 use serde_json::{Value, json};
 
 use super::migrate::bed_with_devices;
-use super::{CommandOutput, OutputBuffer, TestBed};
+use super::{CommandOutput, OutputBuffer, CommandBed};
 
 /// Runs a command line, which a shell splits into words.
-fn run(bed: &TestBed, line: &str) -> CommandOutput {
+fn run(bed: &CommandBed, line: &str) -> CommandOutput {
     let words = Command::new("sh").args(["-c", &format!(r"printf '%s\n' {line}")]).output().unwrap().stdout;
     bed.berth(&Vec::from_iter(String::from_utf8(words).unwrap().lines().skip(1)))
 }
 
-fn run_json(bed: &TestBed, code: u8, line: &str) -> Value {
+fn run_json(bed: &CommandBed, code: u8, line: &str) -> Value {
     let output = run(bed, &format!("{line} --json"));
     output.assert_exit(code, &[]);
     serde_json::from_str(&output.out).unwrap()
@@ -26,7 +26,7 @@ fn undo_command(result: &Value) -> &str {
     result["undo_command"].as_str().unwrap_or_else(|| panic!("no command in {result}"))
 }
 
-fn states(bed: &TestBed) -> BTreeMap<String, Value> {
+fn states(bed: &CommandBed) -> BTreeMap<String, Value> {
     let state = |device: &Value| {
         let fields =
             ["hub", "status", "labels", "scope", "registration_id"].map(|field| device[field].clone());
@@ -41,7 +41,7 @@ fn causes(result: &Value) -> BTreeMap<&str, &str> {
 }
 
 /// Imports CSV rows as `anna`, and returns the command that undoes them.
-fn import(bed: &TestBed, rows: &str) -> String {
+fn import(bed: &CommandBed, rows: &str) -> String {
     let file = bed.file("wrong.csv", &format!("device_id,hub,status,labels\n{rows}"));
     undo_command(&bed.json(&["import", &file, "--actor", "anna"])).to_owned()
 }
@@ -188,7 +188,7 @@ fn command_of_a_resumed_import_covers_all_runs() {
 fn import_that_overflows_the_history_warns() {
     let store = StoreSettings { history_mib: Some(1), ..StoreSettings::default() };
     let node = super::NodeBuilder::with_settings(Settings { store, ..Settings::default() }).start_blocking();
-    let bed = TestBed { endpoint: node.endpoint(), node };
+    let bed = CommandBed { endpoint: node.endpoint(), node };
     run_json(&bed, 0, "berth stamp create s");
     run_json(&bed, 0, "berth hub create h.example --stamp s");
     let is_short = || run(&bed, "berth cluster status --json").out.contains("HISTORY_SHORT");

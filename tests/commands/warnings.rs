@@ -4,7 +4,7 @@ use berth_proto::convert::pack_ids;
 use berth_proto::v1;
 use serde_json::{Value, json};
 
-use super::TestBed;
+use super::CommandBed;
 use super::migrate::bed_with_devices;
 
 fn split_args(line: &str) -> Vec<&str> {
@@ -48,7 +48,7 @@ fn plan_names_routes_left_on_an_emptied_stamp() {
 }
 
 /// Cuts the source over with its route. Returns the topology file from before.
-fn close_and_cut_over(bed: &TestBed, source: &str) -> String {
+fn close_and_cut_over(bed: &CommandBed, source: &str) -> String {
     let file = bed.file("old.json", &bed.berth(&["export", "--topology", "--json"]).out);
     let line =
         format!("migrate run --from {source} --to prod-1 --cut-over --cordon-source --route app.example");
@@ -118,7 +118,7 @@ fn evacuate_mentions_manual_failover() {
 }
 
 /// Adds devices to the first hub. In a debug build, packed IDs load much faster than a file.
-fn add_devices(bed: &TestBed, count: usize) {
+fn add_devices(bed: &CommandBed, count: usize) {
     let ids = Vec::from_iter((0..count).map(|no| format!("e{no}")));
     bed.node.runtime.block_on(async {
         let client = bed.node.client();
@@ -169,7 +169,7 @@ fn commands_warn_above_one_million_devices_per_hub() {
 }
 
 /// The scope links the first two hubs. `d0` and `d1` are in it, and `d2` is not.
-fn bed_with_scope() -> TestBed {
+fn bed_with_scope() -> CommandBed {
     let bed = bed_with_devices(3);
     let scope = "[[scopes]]\nname = \"0ne1\"\nservice_host = \"my-dps.example\"\nlinked_hubs = [\"h1.example\", \"h2.example\"]\n";
     bed.json(&["apply", "-f", &bed.file("scope.toml", scope)]);
@@ -227,14 +227,14 @@ fn state_change_prints_the_command_that_dps_needs() {
     }
 }
 
-fn import_warnings(bed: &TestBed, rows: &str, flags: &[&str]) -> (u8, String) {
+fn import_warnings(bed: &CommandBed, rows: &str, flags: &[&str]) -> (u8, String) {
     let output = bed.berth(&[&["import", &bed.file("rows.txt", rows), "--json"], flags].concat());
     (output.code, serde_json::from_str::<Value>(&output.out).unwrap()["warnings"].to_string())
 }
 
 #[test]
 fn import_names_only_new_devices_without_a_hub() {
-    let bed = TestBed::with_topology();
+    let bed = CommandBed::with_topology();
     bed.json(&split_args("device assign old --hub h1.example"));
     for flags in [&["--dry-run"][..], &[]] {
         let (code, warnings) = import_warnings(&bed, "device_id,hub\nold,\nq3,\nq4,h1.example\n", flags);
@@ -247,7 +247,7 @@ fn import_names_only_new_devices_without_a_hub() {
 fn import_warns_of_a_file_that_fits_only_in_chunks() {
     let rows = String::from_iter((0..2_500).map(|number| format!("d{number}\n")));
     for (kind, name) in [("hub", "h1.example"), ("stamp", "prod-1")] {
-        let bed = TestBed::with_topology();
+        let bed = CommandBed::with_topology();
         let dry_run = ["--hub", "h1.example", "--dry-run"];
         bed.json(&[kind, "update", name, "--hard", "2500"]);
         assert_eq!(import_warnings(&bed, &rows, &dry_run), (0, "[]".to_owned()));
@@ -262,7 +262,7 @@ fn import_warns_of_a_file_that_fits_only_in_chunks() {
 
 #[test]
 fn tags_of_a_query_set_labels_and_move_nothing() {
-    let bed = TestBed::with_topology();
+    let bed = CommandBed::with_topology();
     bed.json(&split_args("device assign d --hub h2.example"));
     let rows = r#"[{"deviceId": "d", "tags": {"ring": "1"}}]"#;
     assert_eq!(import_warnings(&bed, rows, &["--label-tag", "ring", "--keep-labels"]), (0, "[]".to_owned()));
@@ -272,7 +272,7 @@ fn tags_of_a_query_set_labels_and_move_nothing() {
 
 #[test]
 fn list_of_enrollments_advises_a_sweep() {
-    let bed = TestBed::with_topology();
+    let bed = CommandBed::with_topology();
     bed.json(&split_args("scope create 0ne1"));
     let rows = r#"[{"registrationId": "sn-1", "deviceId": "pump-1", "provisioningStatus": "enabled"}]"#;
     let (_, warnings) = import_warnings(&bed, rows, &["--scope", "0ne1"]);

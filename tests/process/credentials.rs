@@ -21,7 +21,7 @@ const A: &str = "a.azure-devices.net";
 const B: &str = "b.azure-devices.net";
 
 /// Nodes and a gateway with one credential table. The emulator has hubs `A` and `B`, and gets all their calls.
-struct Site {
+struct CredentialBed {
     cluster: Cluster,
     dir: TempDir,
     /// The line with the table in every configuration file.
@@ -41,7 +41,7 @@ fn table(entries: &str, dir: &Path) -> String {
     format!("hub_credentials = {{ {} }}\n", entries.replace("DIR", dir.to_str().unwrap()))
 }
 
-impl Site {
+impl CredentialBed {
     async fn start(nodes: usize, entries: &str) -> Self {
         let emulator = EmulatorBuilder::new(&[A, B]).bearer("example-token").edit(|config| {
             config.hubs.iter_mut().for_each(|hub| hub.policies = vec![policy("owner", None)]);
@@ -150,7 +150,7 @@ impl Site {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn new_stamp_needs_only_apply() {
-    let site = Site::start(3, "'*' = 'token-file:DIR/token'").await;
+    let site = CredentialBed::start(3, "'*' = 'token-file:DIR/token'").await;
     site.add_stamp("old", "", A);
     assert_eq!(site.diagnose(&format!("hub {A}")), ["ACCESS"]);
     // A lock token cannot direct the credential to a hub outside the topology.
@@ -171,10 +171,10 @@ async fn new_stamp_needs_only_apply() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn credential_changes_need_no_restart() {
     // The default connection string names hub `A`, and signs for hub `B` too.
-    let mut site = Site::start(1, "'*' = 'file:DIR/a'").await;
+    let mut site = CredentialBed::start(1, "'*' = 'file:DIR/a'").await;
     site.add_stamp("new", "new = 'yes'", B);
     assert_eq!(site.call("PUT /devices/d", r#"{"deviceId":"d"}"#), 200);
-    let sweep_has_problems = |site: &Site| {
+    let sweep_has_problems = |site: &CredentialBed| {
         let sweep = site.cluster.cli(0).run("reconcile sweep --watch");
         (sweep.out + &sweep.err).contains("Problem")
     };

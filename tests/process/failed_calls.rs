@@ -18,14 +18,14 @@ const TRACE_ID: &str = "4bf92f3577b34da6a3ce929d0e0e4736";
 const HEADERS: &str = "Host: localhost\r\nContent-Type: application/json\r\nberth-timeout-ms: 8000\r\n\
                        traceparent: 00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01";
 
-struct Fleet {
+struct FailingCalls {
     azure: Azure,
     cluster: Cluster,
     gateway: Service,
     signature: String,
 }
 
-impl Fleet {
+impl FailingCalls {
     /// Device 0 is at the first hub.
     async fn start(nodes: usize) -> Self {
         let azure = Azure::start(&HUBS.map(str::to_owned), 1).await;
@@ -101,7 +101,7 @@ async fn line_with(log: impl Fn() -> String, text: &str) -> String {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn outage_of_dps_is_named_to_the_app_and_in_both_logs() {
-    let fleet = Fleet::start(1).await;
+    let fleet = FailingCalls::start(1).await;
     fleet.move_during_dps_outage().await;
     let (message, line) = fleet.failed_write(503).await;
     assert!(message.contains(DPS) && !message.contains("may be moving"), "{message}");
@@ -112,7 +112,7 @@ async fn outage_of_dps_is_named_to_the_app_and_in_both_logs() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn missing_key_of_a_node_is_logged_but_hidden_from_the_app() {
-    let fleet = Fleet::start(1).await;
+    let fleet = FailingCalls::start(1).await;
     let missing = fleet.azure.scope().credential_ref.unwrap() + "-renamed";
     run(&fleet.cluster, &format!("scope update {SCOPE} --credential-ref {missing}"));
     fleet.move_unnoticed().await;
@@ -123,7 +123,7 @@ async fn missing_key_of_a_node_is_logged_but_hidden_from_the_app() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn lost_directory_is_logged() {
-    let mut fleet = Fleet::start(1).await;
+    let mut fleet = FailingCalls::start(1).await;
     fleet.cluster.kill(0);
     let (_, line) = fleet.failed_write(503).await;
     assert!(line.contains("directory_unavailable"), "{line}");
@@ -131,7 +131,7 @@ async fn lost_directory_is_logged() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn refused_hub_key_is_logged() {
-    let fleet = Fleet::start(1).await;
+    let fleet = FailingCalls::start(1).await;
     fleet.fail("hub.twin", 401).await;
     let (_, line) = fleet.failed_write(500).await;
     assert!(["hub_credential", "HTTP 401", HUBS[0]].iter().all(|part| line.contains(part)), "{line}");
@@ -139,7 +139,7 @@ async fn refused_hub_key_is_logged() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn flood_stays_within_the_limit_and_hides_no_other_kind() {
-    let mut fleet = Fleet::start(1).await;
+    let mut fleet = FailingCalls::start(1).await;
     fleet.fail("hub.twin", 401).await;
     let started = std::time::Instant::now();
     assert!((0..300).all(|_| fleet.call("GET").0 == 500));
@@ -155,35 +155,35 @@ async fn flood_stays_within_the_limit_and_hides_no_other_kind() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn follow_names_the_problem_and_the_leader_logs_the_trace() {
-    let fleet = Fleet::start(3).await;
+    let fleet = FailingCalls::start(3).await;
     fleet.move_during_dps_outage().await;
     let leader = fleet.cluster.leader().await;
     let address = fleet.cluster.endpoints()[(leader + 1) % 3].to_string();
     let path = format!("/v1/devices/{}/follow", device(0));
-    let first = Fleet::post(&address, &path, &json!({}));
+    let first = FailingCalls::post(&address, &path, &json!({}));
     assert_eq!(first["problem"], Value::Null);
     let report = json!({ "token": first["token"], "observed": "NOT_FOUND" });
     // A new leader has no budget for Azure at first.
     let is_named = |step: &Value| step["problem"].to_string().contains(DPS);
-    let step = eventually(|| async { Some(Fleet::post(&address, &path, &report)).filter(is_named) }).await;
+    let step = eventually(|| async { Some(FailingCalls::post(&address, &path, &report)).filter(is_named) }).await;
     assert!(step.unwrap()["wait_ms"].is_u64());
     line_with(|| (0..3).map(|node| fleet.cluster.log(node)).collect(), TRACE_ID).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn agent_names_the_problem_when_retries_end() {
-    let fleet = Fleet::start(1).await;
+    let fleet = FailingCalls::start(1).await;
     let agent = Service::start(&fleet.cluster, "agent", "--timeout 30s").await;
     let (_, found) = agent.get(&format!("/v1/lookup/{}", device(0)));
     fleet.move_during_dps_outage().await;
     let retry = json!({ "attempt": found["attempt"], "failure": { "code": 404_001 }, "timeout_ms": 8_000 });
-    let problem = Fleet::post(&agent.address, "/v1/retry", &retry);
+    let problem = FailingCalls::post(&agent.address, "/v1/retry", &retry);
     assert!(problem["reason"] == "RETRIES_ENDED" && problem["detail"].to_string().contains(DPS), "{problem}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn agent_logs_a_failed_lookup() {
-    let mut fleet = Fleet::start(1).await;
+    let mut fleet = FailingCalls::start(1).await;
     let agent = Service::start(&fleet.cluster, "agent", "--timeout 2s").await;
     fleet.cluster.kill(0);
     assert_eq!(send(&agent.address, "GET /v1/lookup/never%3Aseen", HEADERS, "").0, 503);
@@ -193,7 +193,7 @@ async fn agent_logs_a_failed_lookup() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn tracking_id_of_a_bulk_change_finds_its_item() {
-    let fleet = Fleet::start(1).await;
+    let fleet = FailingCalls::start(1).await;
     let headers = format!("{HEADERS}\r\nAuthorization: {}", fleet.signature);
     let items = json!([{ "id": device(0), "importMode": "delete" }]).to_string();
     fleet.fail("hub", 401).await;
@@ -204,7 +204,7 @@ async fn tracking_id_of_a_bulk_change_finds_its_item() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn failed_request_to_a_hub_is_logged_apart_from_its_call() {
-    let fleet = Fleet::start(1).await;
+    let fleet = FailingCalls::start(1).await;
     fleet.fail("hub.twin", 401).await;
     fleet.call("GET");
     line_with(|| fs::read_to_string(&fleet.gateway.log).unwrap(), "hub request failed").await;
@@ -212,10 +212,10 @@ async fn failed_request_to_a_hub_is_logged_apart_from_its_call() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn event_that_cannot_be_checked_is_logged() {
-    let fleet = Fleet::start(1).await;
+    let fleet = FailingCalls::start(1).await;
     fleet.fail("dps.registration", 401).await;
     let path = format!("/v1/devices/{}/reconcile", device(0));
-    Fleet::post(&fleet.cluster.endpoints()[0].to_string(), &path, &json!({}));
+    FailingCalls::post(&fleet.cluster.endpoints()[0].to_string(), &path, &json!({}));
     // A warning is written before its caller goes on. Waiting would find that of a later, periodic read.
     let log = fleet.cluster.log(0);
     assert!(log.contains("Azure call failed"), "{log}");
@@ -223,11 +223,11 @@ async fn event_that_cannot_be_checked_is_logged() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn gateway_and_agent_name_a_throttling_hub_once() {
-    let fleet = Fleet::start(1).await;
+    let fleet = FailingCalls::start(1).await;
     let agent = Service::start(&fleet.cluster, "agent", "--timeout 30s").await;
     let (_, found) = agent.get(&format!("/v1/lookup/{}", device(0)));
     let retry = json!({ "attempt": found["attempt"], "failure": { "code": 429_001 } });
-    Fleet::post(&agent.address, "/v1/retry", &retry);
+    FailingCalls::post(&agent.address, "/v1/retry", &retry);
     fleet.fail("hub.twin", 429).await;
     let started = std::time::Instant::now();
     assert_eq!(fleet.call("GET").0, 429);

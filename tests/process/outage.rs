@@ -18,13 +18,13 @@ use crate::hold::run;
 use crate::moves::HUBS;
 use crate::secure_clients::plain_gateway_config;
 
-struct Fleet {
+struct StubbornFleet {
     azure: Azure,
     cluster: Cluster,
     ids: Vec<DeviceId>,
 }
 
-impl Fleet {
+impl StubbornFleet {
     async fn start(nodes: usize, fleet: Devices) -> Self {
         let devices = u64::from(fleet.count());
         let azure = Azure::start_fleet(&HUBS[..2], fleet.ignoring_nudges()).await;
@@ -115,7 +115,7 @@ impl Fleet {
 async fn fleet_leaves_a_lost_hub_for_its_standby_and_comes_home() {
     let devices = std::env::var("BERTH_OUTAGE").map_or(40, |count| count.parse().unwrap());
     let quick = berth_tests::azure::devices(devices).spread_ms(500).retries_ms(500, 4_000).hub_attempts(1);
-    let mut fleet = Fleet::start(3, quick).await;
+    let mut fleet = StubbornFleet::start(3, quick).await;
     let keys = Vec::from_iter(fleet.identities(0).await.into_iter().map(|identity| identity.authentication));
     for id in &fleet.ids {
         fleet.azure.hub(HUBS[1]).put_identity(&Identity::new(id.clone()), &IfMatch::Absent).await.unwrap();
@@ -183,7 +183,7 @@ async fn fleet_leaves_a_lost_hub_for_its_standby_and_comes_home() {
 async fn no_marker_outlives_a_kill_a_removal_or_a_restore() {
     // These devices take minutes to register again, so only Berth can end their disconnects.
     let slow = Devices::new("sim-", 3).retries_ms(600_000, 600_000);
-    let mut fleet = Fleet::start(1, slow).await;
+    let mut fleet = StubbornFleet::start(1, slow).await;
     let backup = fleet.cluster.path("backup");
     run(&fleet.cluster, &format!("backup --out {}", backup.display()));
     run(

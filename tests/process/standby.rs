@@ -31,12 +31,12 @@ const KEPT: &str = r#"{"id":"gate","status":"enabled","tags":{"moduleId":"$tag",
 {"id":"gate","moduleId":"filter","status":"enabled"}
 "#;
 
-struct Bed {
+struct StandbyBed {
     cluster: Cluster,
     dir: PathBuf,
 }
 
-impl Bed {
+impl StandbyBed {
     async fn start() -> Self {
         let cluster = Cluster::start(binary(), 1, ClusterOptions::default());
         cluster.wait_all_ready().await;
@@ -97,7 +97,7 @@ impl Bed {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn copy_imports_filtered_export_and_reports_failures() {
-    let bed = Bed::start().await;
+    let bed = StandbyBed::start().await;
     bed.copy(
         "east.example",
         CONTAINER,
@@ -125,7 +125,7 @@ async fn copy_imports_filtered_export_and_reports_failures() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn copy_refuses_a_standby_that_may_be_in_use() {
-    let mut bed = Bed::start().await;
+    let mut bed = StandbyBed::start().await;
     bed.copy("other.example", CONTAINER, 1, "not in the topology");
     bed.write("during-export", "berth hub update east.example --state active");
     bed.assert_no_import("ACTIVE, devices: 0");
@@ -149,7 +149,7 @@ async fn copy_refuses_a_standby_that_may_be_in_use() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn copy_omits_the_etags_of_the_source() {
-    let bed = Bed::start().await;
+    let bed = StandbyBed::start().await;
     let exported = r#"{"id":"a","eTag":"MA==","twinETag":"AAAAAAAAAAI=","tags":{"x":1.0,"eTag":"mine"}}
 {"tags":{"x":1,"eTag":"mine"},"eTag":"MA==","twinETag":null,"id":"b"}
 "#;

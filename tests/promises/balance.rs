@@ -26,7 +26,7 @@ struct HubCase {
 
 /// A fleet with its own bookkeeping, independent of the solver's.
 #[derive(Debug, Clone, Default)]
-struct World {
+struct BalanceBed {
     topology: Topology,
     cohorts: BTreeMap<Cohort, u64>,
     reserved: BTreeMap<HubNo, u64>,
@@ -40,7 +40,7 @@ fn unhurried() -> BalanceSpec {
     BalanceSpec { within_seconds: u64::MAX, ..BalanceSpec::default() }
 }
 
-impl World {
+impl BalanceBed {
     fn new(hubs: &[HubCase]) -> Self {
         Self::numbered(hubs, [None; 3], 0..)
     }
@@ -184,9 +184,9 @@ prop_compose! {
     }
 }
 
-fn any_world() -> impl Strategy<Value = World> {
+fn any_world() -> impl Strategy<Value = BalanceBed> {
     let stamps = prop::array::uniform3(prop::option::weighted(0.3, 0..6_000u64));
-    (vec(any_hub(), 2..8), stamps).prop_map(|(hubs, stamps)| World::numbered(&hubs, stamps, 0..))
+    (vec(any_hub(), 2..8), stamps).prop_map(|(hubs, stamps)| BalanceBed::numbered(&hubs, stamps, 0..))
 }
 
 /// Tries every load of every hub as the lowest fill level. Returns the fewest devices that must move.
@@ -227,7 +227,7 @@ proptest! {
                 (hub.is_linked, hub.movable) = ([true; 2], [0; 3]);
                 hub.movable[scope] = devices;
             }
-            let mut world = World::numbered(&hubs, stamps, 0..);
+            let mut world = BalanceBed::numbered(&hubs, stamps, 0..);
             let scope = world.topology.scope(ScopeNo(0)).unwrap().clone();
             world.topology.apply(&TopologyChange::PutScope(Scope { service_host: String::new(), ..scope }));
             let plan = world.plan(&spec);
@@ -281,18 +281,18 @@ proptest! {
     fn input_order_does_not_matter(hubs in vec(any_hub(), 4), numbers in Just(Vec::from_iter(0..8)).prop_shuffle()) {
         // Equal hubs force ties.
         let hubs = [hubs.clone(), hubs].concat();
-        let moves = |world: World| {
+        let moves = |world: BalanceBed| {
             let moves = world.plan(&unhurried()).moves.into_iter();
             moves.map(|planned| (planned.devices(), planned.source, planned.target)).collect::<Vec<_>>()
         };
-        prop_assert_eq!(moves(World::new(&hubs)), moves(World::numbered(&hubs, [None; 3], numbers)));
+        prop_assert_eq!(moves(BalanceBed::new(&hubs)), moves(BalanceBed::numbered(&hubs, [None; 3], numbers)));
     }
 
     #[test]
     fn moves_are_within_five_percent_of_brute_force(hubs in vec((0..=100u64, 20..2_000u64), 4)) {
         let hubs: Vec<_> = hubs.into_iter().map(|(percent, soft)| (soft * percent / 100, soft)).collect();
         let cases: Vec<_> = hubs.iter().map(|&(devices, soft)| hub(devices, soft)).collect();
-        let (plan, fewest) = (World::new(&cases).plan(&unhurried()), fewest_moves(&hubs));
+        let (plan, fewest) = (BalanceBed::new(&cases).plan(&unhurried()), fewest_moves(&hubs));
         prop_assert!(plan.meets_goal && plan.moves.len() < 4, "{:?}", plan);
         prop_assert!((fewest..=fewest * 105 / 100).contains(&moved(&plan)), "{} for {}", moved(&plan), fewest);
     }
@@ -301,19 +301,19 @@ proptest! {
 #[test]
 fn two_hundred_hubs_need_fewer_moves_than_hubs() {
     let hubs: Vec<_> = (0..200).map(|index| hub(index * 7_919 % 500_000, 500_000 + index * 2_000)).collect();
-    let plan = World::new(&hubs).plan(&unhurried());
+    let plan = BalanceBed::new(&hubs).plan(&unhurried());
     assert!(plan.meets_goal && (100..200).contains(&plan.moves.len()), "{}", plan.moves.len());
 }
 
 #[test]
 fn overfull_hub_is_relieved_within_the_tolerance() {
-    let plan = World::new(&[hub(1_030, 1_000), hub(980, 1_000)]).plan(&unhurried());
+    let plan = BalanceBed::new(&[hub(1_030, 1_000), hub(980, 1_000)]).plan(&unhurried());
     assert_eq!((moved(&plan), plan.missing_seats, plan.meets_goal), (20, 10, false));
 }
 
 #[test]
 fn time_limit_defers_devices() {
-    let plan = World::new(&[hub(900, 1_000), hub(0, 1_000)])
+    let plan = BalanceBed::new(&[hub(900, 1_000), hub(0, 1_000)])
         .plan(&BalanceSpec { within_seconds: 60, ..unhurried() });
     assert_eq!((moved(&plan), plan.deferred, plan.duration_ms, plan.meets_goal), (100, 300, 60_000, false));
 }
@@ -321,13 +321,13 @@ fn time_limit_defers_devices() {
 #[test]
 fn hubs_without_capacity_share_their_stamp() {
     let hubs = [900, 0].map(|devices| HubCase { soft: None, ..hub(devices, 0) });
-    assert_eq!(moved(&World::numbered(&hubs, [Some(2_000); 3], 0..).plan(&unhurried())), 400);
+    assert_eq!(moved(&BalanceBed::numbered(&hubs, [Some(2_000); 3], 0..).plan(&unhurried())), 400);
 }
 
 #[test]
 fn scope_with_one_target_gets_its_seats() {
     let source = HubCase { movable: [50, 50, 0], ..hub(0, 100) };
     let hubs = [source, hub(0, 50), HubCase { is_linked: [true, false], ..hub(50, 100) }];
-    let plan = World::new(&hubs).plan(&BalanceSpec { goal: Goal::EmptyHub(HubNo(0)), ..unhurried() });
+    let plan = BalanceBed::new(&hubs).plan(&BalanceSpec { goal: Goal::EmptyHub(HubNo(0)), ..unhurried() });
     assert_eq!((moved(&plan), plan.meets_goal), (100, true));
 }

@@ -14,7 +14,7 @@ use proptest::collection::vec;
 use proptest::prelude::*;
 use proptest::sample::{Index, select, subsequence};
 
-use bed::{Bed, Consumer, Event, Table};
+use bed::{ChangeLogBed, Consumer, Event, Table};
 
 #[derive(Debug, Clone)]
 enum Action {
@@ -70,7 +70,7 @@ proptest! {
 
     #[test]
     fn events_and_past_lookups_equal_a_model_of_all_revisions(actions in vec(action(), 0..70), selection in selection()) {
-        let mut bed = Bed::new(6);
+        let mut bed = ChangeLogBed::new(6);
         let mut consumers = [Selection::default(), selection.clone()].map(Consumer::new);
         for action in &actions {
             match action {
@@ -99,7 +99,7 @@ proptest! {
 }
 
 /// Starts a stream after every revision and at every time.
-fn check_streams(bed: &Bed, selection: &Selection) {
+fn check_streams(bed: &ChangeLogBed, selection: &Selection) {
     let oldest = bed.snapshot().history_start().unwrap().revision;
     for (revision, state) in &bed.revisions {
         let events = bed.events(selection, Start::Revision(Revision(*revision)));
@@ -132,7 +132,7 @@ fn check_streams(bed: &Bed, selection: &Selection) {
 }
 
 /// The state at a revision is the state before the device's next event, or its current state.
-fn check_past_lookups(bed: &Bed) {
+fn check_past_lookups(bed: &ChangeLogBed) {
     let oldest = bed.snapshot().history_start().unwrap().revision;
     for id in DEVICES {
         let selection = Selection { devices: [id.as_bytes().to_vec()].into(), ..Selection::default() };
@@ -147,7 +147,7 @@ fn check_past_lookups(bed: &Bed) {
 
 #[test]
 fn large_changes_span_rows_and_messages() {
-    let mut bed = Bed::new(6);
+    let mut bed = ChangeLogBed::new(6);
     bed.import(3_000, 1);
     let start = bed.model.revision.0 - 1;
     bed.cut_over(1, 3, false);
@@ -178,7 +178,7 @@ fn large_changes_span_rows_and_messages() {
 
 #[test]
 fn interrupted_initial_stream_reports_removals() {
-    let mut bed = Bed::new(6);
+    let mut bed = ChangeLogBed::new(6);
     bed.import(3_000, 1);
     let mut consumer = Consumer::new(Selection::default());
     consumer.consume(&bed, 1);
@@ -191,7 +191,7 @@ fn interrupted_initial_stream_reports_removals() {
 
 #[test]
 fn position_between_backup_and_restore_is_refused() {
-    let mut bed = Bed::new(6);
+    let mut bed = ChangeLogBed::new(6);
     let (revision, time) = (bed.model.revision, bed.snapshot().meta().log_time);
     bed.restore();
     let start = |start| Watcher::new(&bed.snapshot(), Selection::default(), start, false).map(drop);
@@ -206,7 +206,7 @@ fn position_between_backup_and_restore_is_refused() {
 
 #[test]
 fn history_starts_when_the_level_rises() {
-    let mut bed = Bed::new(4);
+    let mut bed = ChangeLogBed::new(4);
     bed.cut_over(1, 3, false);
     let all = Selection::default();
     assert_eq!(bed.events(&all, Start::Last(u64::MAX)), Err(HistoryError::Disabled));

@@ -24,7 +24,7 @@ const START: MigrationAction = MigrationAction::Start { accepts_no_lever: false 
 const FORCE_START: MigrationAction = MigrationAction::Start { accepts_no_lever: true };
 
 /// A small directory. Migration 1 normally moves devices from hub 0 to hub 2, which no scope links.
-struct TestBed {
+struct LifecycleBed {
     checked: CheckedModel,
     now: Timestamp,
 }
@@ -37,7 +37,7 @@ fn device(name: &str) -> DeviceId {
     name.parse().unwrap()
 }
 
-impl TestBed {
+impl LifecycleBed {
     fn new() -> Self {
         let mut bed = Self { checked: CheckedModel::new(1_000), now: START_TIME };
         for command in [Command::Topology(small_world()), initial_devices()] {
@@ -150,18 +150,18 @@ fn spec(mode: Mode, ramp: Ramp) -> MigrationSpec {
 
 #[test]
 fn start_with_no_lever_requires_acceptance() {
-    let mut bed = TestBed::new();
+    let mut bed = LifecycleBed::new();
     bed.stage(Mode::CutOver, Ramp::default(), &["d1", "d2"], Some(SCOPES[0]));
     let rejection = bed.act(START);
     assert_eq!(rejection, Err(Rejection::NoLever { migration: MigrationNo(1), members: 2 }));
     bed.act(MigrationAction::Start { accepts_no_lever: true }).unwrap();
 
     // A device without a scope needs no enrollment update in a cut-over, but does in a handover.
-    let mut bed = TestBed::new();
+    let mut bed = LifecycleBed::new();
     bed.stage(Mode::CutOver, Ramp::default(), &["d1", "d2"], None);
     bed.act(START).unwrap();
     for scope in [None, Some(SCOPES[0])] {
-        let mut bed = TestBed::new();
+        let mut bed = LifecycleBed::new();
         bed.stage(Mode::Handover, Ramp::default(), &["d1", "d2"], scope);
         let rejection = bed.act(START);
         assert_eq!(rejection, Err(Rejection::NoLever { migration: MigrationNo(1), members: 2 }));
@@ -172,7 +172,7 @@ fn start_with_no_lever_requires_acceptance() {
 #[test]
 fn wave_to_vacated_target_is_rejected() {
     for state in [PlaceState::Draining, PlaceState::Offline] {
-        let mut bed = TestBed::new();
+        let mut bed = LifecycleBed::new();
         bed.stage(Mode::CutOver, Ramp::default(), &["d1"], None);
         bed.set_state(2, state);
         let rejection = bed.act(START);
@@ -190,7 +190,7 @@ fn wave_to_vacated_target_is_rejected() {
 
 #[test]
 fn cut_over_waits_for_settling_and_rollback_window() {
-    let mut bed = TestBed::new();
+    let mut bed = LifecycleBed::new();
     let canary = MigrationSpec {
         waves: vec![WaveSize::Devices(1), WaveSize::Rest],
         is_automatic: true,
@@ -211,7 +211,7 @@ fn cut_over_waits_for_settling_and_rollback_window() {
 
 #[test]
 fn immediate_rollback_ignores_late_arrivals() {
-    let mut bed = TestBed::new();
+    let mut bed = LifecycleBed::new();
     bed.stage(Mode::Handover, Ramp::default(), &["d1", "d2"], None);
     bed.act(FORCE_START).unwrap();
     bed.record(MemberEvent::Arrived, &["d1"]);
@@ -227,7 +227,7 @@ fn immediate_rollback_ignores_late_arrivals() {
 
 #[test]
 fn empty_source_is_cordoned_and_completes() {
-    let mut bed = TestBed::new();
+    let mut bed = LifecycleBed::new();
     bed.assign("d2", 0, None);
     bed.assign("d6.", 2, None);
     let selector = Selector { hub: Some(hub(3)), ..Selector::default() };
@@ -273,7 +273,7 @@ fn evacuation_ignores_the_limits_on_migrations_from_level_7() {
     let open = spec(Mode::CutOver, Ramp::default());
     // The evacuation of an empty hub ends at once.
     for (filler, max) in [(open.clone(), OPEN_MIGRATIONS_MAX), (evacuation(3, 2), MIGRATIONS_MAX)] {
-        let mut bed = TestBed::new();
+        let mut bed = LifecycleBed::new();
         bed.assign("d2", 0, None);
         bed.assign("d6.", 2, None);
         let model = &mut bed.checked.model;
@@ -293,7 +293,7 @@ fn evacuation_ignores_the_limits_on_migrations_from_level_7() {
 #[test]
 fn evacuation_takes_over_members() {
     let rule = AbortRule { failed_parts: Some(0), late: None, rolls_back: true };
-    let mut bed = TestBed::new();
+    let mut bed = LifecycleBed::new();
     let handover = MigrationSpec {
         overcommits: false,
         ..spec(Mode::Handover, Ramp { abort: Some(rule), ..Ramp::default() })
@@ -329,7 +329,7 @@ fn evacuation_takes_over_members() {
 /// The evacuation must restore the enrollments that the first migration updated, even if it never starts.
 #[test]
 fn cancel_with_instructed_members_rolls_back() {
-    let mut bed = TestBed::new();
+    let mut bed = LifecycleBed::new();
     bed.stage(Mode::Handover, Ramp::default(), &["d1", "d2"], None);
     bed.act(FORCE_START).unwrap();
     bed.record(MemberEvent::Instructed, &["d1"]);
@@ -337,7 +337,7 @@ fn cancel_with_instructed_members_rolls_back() {
     bed.act_on_second(stage((0, 2), &["d1", "d2"])).unwrap();
     bed.act_on_second(MigrationAction::Cancel).unwrap();
     let phase =
-        |bed: &TestBed| bed.checked.model.migrations.get(MigrationNo(2)).map(|actual| actual.head.phase);
+        |bed: &LifecycleBed| bed.checked.model.migrations.get(MigrationNo(2)).map(|actual| actual.head.phase);
     assert_eq!(phase(&bed), Some(Phase::RollingBack));
     let finalize = || MigrationAction::Finalize { chunk: ChunkNo(0), leaves_stragglers: false };
     let rejection = bed.act_on_second(finalize()).expect_err("one member is still instructed");
@@ -355,7 +355,7 @@ fn cancel_with_instructed_members_rolls_back() {
 
 #[test]
 fn ended_evacuation_does_not_block_later_migration() {
-    let mut bed = TestBed::new();
+    let mut bed = LifecycleBed::new();
     bed.assign("d2", 0, None);
     bed.assign("d6.", 2, None);
     bed.propose(Command::CreateMigration(Box::new(evacuation(3, 2)))).unwrap();
@@ -376,7 +376,7 @@ fn ended_evacuation_does_not_block_later_migration() {
 /// The enrollment of an unsettled cut-over member may still point at its original hub.
 #[test]
 fn takeover_marks_unsettled_member_as_instructed() {
-    let mut bed = TestBed::new();
+    let mut bed = LifecycleBed::new();
     let scope_patch = ScopePatch {
         service_host: Some("dps.example".to_owned()),
         linked_hubs: Some(vec![hub(0), hub(2)]),
@@ -397,7 +397,7 @@ fn takeover_marks_unsettled_member_as_instructed() {
 
 #[test]
 fn wave_release_records_actor_and_reason() {
-    let mut bed = TestBed::new();
+    let mut bed = LifecycleBed::new();
     let waves = vec![WaveSize::Devices(1), WaveSize::Rest];
     let canary = MigrationSpec { waves, ..spec(Mode::Handover, Ramp::default()) };
     bed.stage_with_spec(canary, &[("d1", 0), ("d2", 1)], None);
@@ -427,7 +427,7 @@ fn seal_requires_planned_members() {
         (members(&["d1"]), false),
         (Members { members: 1, ..members(&["d1", "d2"]) }, false),
     ] {
-        let mut bed = TestBed::new();
+        let mut bed = LifecycleBed::new();
         let listed = MigrationSpec { planned: Some(planned), ..spec(Mode::CutOver, Ramp::default()) };
         bed.propose(Command::CreateMigration(Box::new(listed))).unwrap();
         for (chunk, name) in ["d1", "d2"].into_iter().enumerate() {
@@ -445,7 +445,7 @@ fn seal_requires_planned_members() {
 
 #[test]
 fn handover_does_not_switch_route_to_vacated_target() {
-    let mut bed = TestBed::new();
+    let mut bed = LifecycleBed::new();
     let key = bed.checked.model.topology.routes().next().unwrap().key.clone();
     let with_route = MigrationSpec { routes: vec![key], ..spec(Mode::Handover, Ramp::default()) };
     bed.stage_with_spec(with_route, &[("d1", 0)], None);
@@ -459,11 +459,11 @@ fn handover_does_not_switch_route_to_vacated_target() {
 
 #[test]
 fn source_capacity_stays_reserved_for_rollback() {
-    let mut bed = TestBed::new();
+    let mut bed = LifecycleBed::new();
     let members = ["r-1", "r-2", "r-3"];
     let spec = MigrationSpec { overcommits: false, ..spec(Mode::CutOver, Ramp::default()) };
     // Allow the three members and two more devices.
-    let seats = |bed: &TestBed| {
+    let seats = |bed: &LifecycleBed| {
         let no = bed.checked.model.topology.hub_named(&hub(0)).unwrap().no;
         bed.checked.model.hub_seats(no)
     };
@@ -495,9 +495,9 @@ fn source_capacity_stays_reserved_for_rollback() {
 
 #[test]
 fn member_event_with_stale_epoch_is_ignored() {
-    let mut bed = TestBed::new();
+    let mut bed = LifecycleBed::new();
     bed.stage(Mode::Handover, Ramp::default(), &["d0"], None);
-    let row = |bed: &TestBed| bed.checked.model.device(&device("d0")).unwrap();
+    let row = |bed: &LifecycleBed| bed.checked.model.device(&device("d0")).unwrap();
     let before = row(&bed).epoch;
     bed.act(FORCE_START).unwrap();
     bed.record(MemberEvent::Arrived, &["d0"]);
@@ -513,7 +513,7 @@ fn member_event_with_stale_epoch_is_ignored() {
 /// The device registers at the target just before the rollback, and the leader never sees it arrive.
 #[test]
 fn report_does_not_undo_immediate_rollback() {
-    let mut bed = TestBed::new();
+    let mut bed = LifecycleBed::new();
     let spec = MigrationSpec { target: Target::Hub(hub(1)), ..spec(Mode::Handover, Ramp::default()) };
     bed.propose(Command::CreateMigration(Box::new(spec))).unwrap();
     let patch = ScopePatch {
@@ -569,7 +569,7 @@ fn report_does_not_undo_immediate_rollback() {
 
 #[test]
 fn label_merge_leaves_member_in_its_migration() {
-    let mut bed = TestBed::new();
+    let mut bed = LifecycleBed::new();
     bed.stage(Mode::Handover, Ramp::default(), &["d1"], None);
     let before = bed.checked.model.device(&device("d1")).unwrap();
     let merge = Assign { hub: None, merge_labels: true, ..crate::identity::labelled("d1", "new") };

@@ -17,7 +17,7 @@ mod simulation;
 use std::collections::BTreeSet;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
-use simulation::Simulation;
+use simulation::MemberModel;
 
 const RUNS: u64 = 3_000;
 
@@ -25,8 +25,8 @@ fn env_number(name: &str) -> Option<u64> {
     std::env::var(name).ok().map(|value| value.parse().unwrap())
 }
 
-fn run(seed: u64) -> Simulation {
-    let mut simulation = Simulation::new(seed);
+fn run(seed: u64) -> MemberModel {
+    let mut simulation = MemberModel::new(seed);
     let result = catch_unwind(AssertUnwindSafe(|| simulation.run()));
     assert!(result.is_ok(), "{}\nreplay with BERTH_SEED={seed}", simulation.trace.join("\n"));
     simulation

@@ -1,6 +1,6 @@
 //! Traffic Manager steps: they follow the flip, wait for the DNS TTL, and are restored on rollback.
 //!
-//! A [`Simulation`] runs one migration against fake endpoints, with random failures and leader crashes.
+//! A [`TrafficModel`] runs one migration against fake endpoints, with random failures and leader crashes.
 
 use std::collections::BTreeMap;
 
@@ -92,7 +92,7 @@ fn event(external_changes: bool) -> impl Strategy<Value = Event> {
     ]
 }
 
-struct Simulation {
+struct TrafficModel {
     checked: CheckedModel,
     now: Timestamp,
     /// The current settings in the simulated Azure.
@@ -107,7 +107,7 @@ struct Simulation {
     has_abandoned: bool,
 }
 
-impl Simulation {
+impl TrafficModel {
     fn start(traffic: Vec<TrafficStep>) -> Self {
         Self::start_with_mode(Mode::CutOver, traffic)
     }
@@ -338,8 +338,8 @@ fn steps() -> Vec<TrafficStep> {
     ]
 }
 
-fn simulate(events: &[Event]) -> Simulation {
-    let mut sim = Simulation::start(steps());
+fn simulate(events: &[Event]) -> TrafficModel {
+    let mut sim = TrafficModel::start(steps());
     for event in events {
         sim.handle(*event);
     }
@@ -425,7 +425,7 @@ fn simulations_cover_final_phases_and_stages() {
 
 #[test]
 fn pending_step_blocks_completion_with_reason() {
-    let mut sim = Simulation::start(vec![traffic_step("blue", Some(500), None)]);
+    let mut sim = TrafficModel::start(vec![traffic_step("blue", Some(500), None)]);
     sim.run_step(false);
     assert_eq!(sim.intents.len(), 0, "the second wave is not released");
     sim.act(MigrationAction::Release(WaveNo(1))).unwrap();
@@ -445,7 +445,7 @@ fn pending_step_blocks_completion_with_reason() {
 
 #[test]
 fn handover_switches_endpoints_on_completion() {
-    let mut sim = Simulation::start_with_mode(Mode::Handover, steps());
+    let mut sim = TrafficModel::start_with_mode(Mode::Handover, steps());
     sim.act(MigrationAction::Release(WaveNo(1))).unwrap();
     sim.run_step(false);
     assert!(sim.intents.is_empty(), "a rollback is still possible");
@@ -473,8 +473,8 @@ fn handover_switches_endpoints_on_completion() {
     assert_eq!(sim.endpoints[2], sim.initial[2]);
 }
 
-fn failed_cut_over() -> Simulation {
-    let mut sim = Simulation::start(steps());
+fn failed_cut_over() -> TrafficModel {
+    let mut sim = TrafficModel::start(steps());
     sim.act(MigrationAction::Release(WaveNo(1))).unwrap();
     sim.handle(Event::Fail);
     sim
@@ -506,7 +506,7 @@ fn only_the_first_write_checks_the_later_endpoints() {
     // The first endpoint already has this weight.
     steps[0].change.weight = Some(5);
     steps.push(traffic_step("last", Some(1), None));
-    let mut sim = Simulation::start(steps.clone());
+    let mut sim = TrafficModel::start(steps.clone());
     sim.act(MigrationAction::Release(WaveNo(1))).unwrap();
     (0..3).for_each(|_| sim.run_step(false));
     assert!(sim.writes.is_empty());
@@ -518,7 +518,7 @@ fn only_the_first_write_checks_the_later_endpoints() {
 
 #[test]
 fn failed_restore_does_not_block_other_steps() {
-    let mut sim = Simulation::start(steps());
+    let mut sim = TrafficModel::start(steps());
     sim.act(MigrationAction::Release(WaveNo(1))).unwrap();
     while sim.migration().traffic().any(|(.., state)| state.stage != TrafficStage::Done) {
         sim.run_step(false);
@@ -538,7 +538,7 @@ fn failed_restore_does_not_block_other_steps() {
 
 #[test]
 fn open_migrations_cannot_share_route() {
-    let mut sim = Simulation::start(Vec::new());
+    let mut sim = TrafficModel::start(Vec::new());
     let key = sim.checked.model.topology.routes().next().unwrap().key.clone();
     let with_route = || MigrationSpec { routes: vec![key.clone()], ..spec(Vec::new()) };
     sim.propose(Command::CreateMigration(Box::new(with_route()))).unwrap();
@@ -551,8 +551,8 @@ fn open_migrations_cannot_share_route() {
 
 #[test]
 fn plan_includes_recorded_ttl() {
-    let mut sim = Simulation::start(vec![traffic_step("blue", Some(500), None)]);
-    let plan = |sim: &Simulation| {
+    let mut sim = TrafficModel::start(vec![traffic_step("blue", Some(500), None)]);
+    let plan = |sim: &TrafficModel| {
         let planner = Planner::new(&sim.checked.model, spec(vec![traffic_step("green", Some(7), None)]));
         planner.unwrap().finish(&sim.checked.model)
     };
@@ -610,7 +610,7 @@ fn invalid_steps_are_rejected_on_creation() {
 
 #[test]
 fn invalid_traffic_events_are_rejected() {
-    let mut sim = Simulation::start(vec![traffic_step("blue", Some(500), None)]);
+    let mut sim = TrafficModel::start(vec![traffic_step("blue", Some(500), None)]);
     sim.act(MigrationAction::Release(WaveNo(1))).unwrap();
     let intend = |setting, ttl_seconds| {
         let event = TrafficEvent::Intended(TrafficBaseline { setting, ttl_seconds });

@@ -32,7 +32,7 @@ enum MockReply {
 
 /// A server that replies from a script, then with `Success`.
 #[derive(Clone, Default)]
-struct MockNode {
+struct CallNode {
     status: status::MockStatus,
     script: Arc<Mutex<VecDeque<MockReply>>>,
     /// Latency of each write.
@@ -51,7 +51,7 @@ struct MockNode {
     expires_at: Arc<Mutex<Option<(usize, u64)>>>,
 }
 
-impl MockNode {
+impl CallNode {
     fn with_script(script: impl IntoIterator<Item = MockReply>) -> Self {
         Self { script: Arc::new(Mutex::new(script.into_iter().collect())), ..Self::default() }
     }
@@ -94,7 +94,7 @@ fn header(revision: u64) -> Option<v1::ResponseHeader> {
 }
 
 #[tonic::async_trait]
-impl DeviceService for MockNode {
+impl DeviceService for CallNode {
     async fn assign(
         &self,
         request: Request<v1::AssignRequest>,
@@ -202,7 +202,7 @@ impl DeviceService for MockNode {
 }
 
 #[tonic::async_trait]
-impl LookupService for MockNode {
+impl LookupService for CallNode {
     async fn lookup(&self, _: Request<v1::LookupRequest>) -> Result<Response<v1::LookupResponse>, Status> {
         let found = v1::LookupResult { hub: "h.x".to_owned(), ..Default::default() };
         let result = Some(v1::lookup_response::Result::Found(found));
@@ -270,9 +270,9 @@ fn not_leader(address: &str) -> MockReply {
 
 #[tokio::test]
 async fn write_follows_hint_and_remembers_leader() {
-    let leader = MockNode::default();
+    let leader = CallNode::default();
     let leader_address = leader.serve().await;
-    let follower = MockNode::with_script(vec![not_leader(&leader_address); 8]);
+    let follower = CallNode::with_script(vec![not_leader(&leader_address); 8]);
     let client = client(&[&follower.serve().await]);
     client.assign(assign()).await.unwrap();
     client.assign(assign()).await.unwrap();
@@ -284,17 +284,17 @@ async fn write_follows_hint_and_remembers_leader() {
 
 #[tokio::test]
 async fn write_ignores_hint_to_another_cluster() {
-    let foreign = MockNode::default();
+    let foreign = CallNode::default();
     foreign.status.cluster.store(1, Ordering::SeqCst);
-    let follower = MockNode::with_script(vec![not_leader(&foreign.serve().await); 2]);
+    let follower = CallNode::with_script(vec![not_leader(&foreign.serve().await); 2]);
     client(&[&follower.serve().await]).assign(assign()).await.unwrap();
     assert_eq!((follower.ids().len(), foreign.ids().len()), (3, 0));
 }
 
 #[tokio::test]
 async fn write_avoids_an_address_that_has_passed_to_another_cluster() {
-    let leader = MockNode::default();
-    let follower = MockNode::with_script([not_leader(&leader.serve().await)]);
+    let leader = CallNode::default();
+    let follower = CallNode::with_script([not_leader(&leader.serve().await)]);
     let client = client(&[&follower.serve().await]);
     client.assign(assign()).await.unwrap();
     leader.status.cluster.store(1, Ordering::SeqCst);
@@ -306,9 +306,9 @@ async fn write_avoids_an_address_that_has_passed_to_another_cluster() {
 
 #[tokio::test]
 async fn short_deadline_keeps_known_leader() {
-    let leader = MockNode::default();
+    let leader = CallNode::default();
     let leader_address = leader.serve().await;
-    let follower = MockNode::with_script(vec![not_leader(&leader_address); 8]);
+    let follower = CallNode::with_script(vec![not_leader(&leader_address); 8]);
     let client = client(&[&follower.serve().await]);
     client.assign(assign()).await.unwrap();
     leader.write_delay_ms.store(100, Ordering::Relaxed);
@@ -319,7 +319,7 @@ async fn short_deadline_keeps_known_leader() {
 
 #[tokio::test]
 async fn write_fails_over_from_partitioned_leader() {
-    let (old, new) = (MockNode::default(), MockNode::default());
+    let (old, new) = (CallNode::default(), CallNode::default());
     let (old_address, new_address) = (old.serve().await, new.serve().await);
     new.script.lock().unwrap().push_back(not_leader(&old_address));
     let client = client(&[&old_address, &new_address]);
@@ -341,7 +341,7 @@ async fn hint_to_dead_leader_costs_no_attempt() {
     let gone = TcpListener::bind("127.1.0.1:0").await.unwrap();
     let dead = gone.local_addr().unwrap().to_string();
     drop(gone);
-    let follower = MockNode::with_script(vec![not_leader(&dead); 5]);
+    let follower = CallNode::with_script(vec![not_leader(&dead); 5]);
     client(&[&follower.serve().await]).assign(assign()).await.unwrap();
     assert_eq!(follower.ids().len(), 6);
 }
@@ -349,7 +349,7 @@ async fn hint_to_dead_leader_costs_no_attempt() {
 #[tokio::test]
 async fn write_survives_election() {
     let no_quorum = ApiError::NoQuorum { cause: "no leader is known".to_owned() };
-    let node = MockNode::with_script(vec![MockReply::Reject(Box::new(no_quorum)); 60]);
+    let node = CallNode::with_script(vec![MockReply::Reject(Box::new(no_quorum)); 60]);
     let options = Options { backoff_max: Duration::from_millis(5), ..Options::default() };
     let client = Client::connect(&[&node.serve().await], options).unwrap();
     client.assign(assign()).await.unwrap();
@@ -358,7 +358,7 @@ async fn write_survives_election() {
 
 #[tokio::test]
 async fn circular_leader_hints_stop_at_attempt_limit() {
-    let (a, b) = (MockNode::default(), MockNode::default());
+    let (a, b) = (CallNode::default(), CallNode::default());
     let (address_a, address_b) = (a.serve().await, b.serve().await);
     a.script.lock().unwrap().extend(vec![not_leader(&address_b); 100]);
     b.script.lock().unwrap().extend(vec![not_leader(&address_a); 100]);
@@ -370,7 +370,7 @@ async fn circular_leader_hints_stop_at_attempt_limit() {
 
 #[tokio::test]
 async fn unknown_outcome_retries_with_same_request_id() {
-    let node = MockNode::with_script([MockReply::Disconnect, MockReply::Disconnect]);
+    let node = CallNode::with_script([MockReply::Disconnect, MockReply::Disconnect]);
     let client = client(&[&node.serve().await]);
     client.assign(assign()).await.unwrap();
     let ids = node.ids();
@@ -388,7 +388,7 @@ async fn unknown_outcome_retries_with_same_request_id() {
 #[tokio::test]
 async fn outcome_stays_unknown_after_disk_full_rejection() {
     let full = || MockReply::Reject(Box::new(ApiError::DiskFull { free_bytes: 1, needed_bytes: 2 }));
-    let node = MockNode::with_script([MockReply::Disconnect, full()]);
+    let node = CallNode::with_script([MockReply::Disconnect, full()]);
     let client = client(&[&node.serve().await]);
     let error = client.assign(assign()).await.unwrap_err();
     let Error::OutcomeUnknown { request_id, .. } = &error else { panic!("{error}") };
@@ -401,7 +401,7 @@ async fn outcome_stays_unknown_after_disk_full_rejection() {
 #[tokio::test]
 async fn read_skips_corrupt_node() {
     let damaged = MockReply::Reject(Box::new(ApiError::DataLoss { correlation_id: "a".to_owned() }));
-    let nodes = [MockNode::with_script([damaged.clone()]), MockNode::default()];
+    let nodes = [CallNode::with_script([damaged.clone()]), CallNode::default()];
     let client = client(&[&nodes[0].serve().await, &nodes[1].serve().await]);
     for _ in 0..4 {
         client.lookup("d", linearizable()).await.unwrap();
@@ -437,7 +437,7 @@ async fn serve_goaway() -> String {
 
 #[tokio::test]
 async fn read_skips_node_that_closes_with_enhance_your_calm() {
-    let client = client(&[&serve_goaway().await, &MockNode::default().serve().await]);
+    let client = client(&[&serve_goaway().await, &CallNode::default().serve().await]);
     for _ in 0..4 {
         client.lookup("d", linearizable()).await.unwrap();
     }
@@ -461,7 +461,7 @@ fn expired(kept_since: u64) -> MockReply {
 #[tokio::test]
 async fn expired_request_id_is_replaced() {
     let future_ms = 4_000_000_000_000;
-    let node = MockNode::with_script([expired(future_ms)]);
+    let node = CallNode::with_script([expired(future_ms)]);
     let client = client(&[&node.serve().await]);
     client.assign(assign()).await.unwrap();
     let ids = node.ids();
@@ -483,7 +483,7 @@ async fn expired_request_id_is_replaced() {
 #[tokio::test]
 async fn final_rejection_is_not_retried() {
     let unknown = ApiError::Rejected(berth_core::Rejection::DeviceUnknown { device: "a".to_owned() });
-    let node = MockNode::with_script([MockReply::Reject(Box::new(unknown))]);
+    let node = CallNode::with_script([MockReply::Reject(Box::new(unknown))]);
     let error = client(&[&node.serve().await]).assign(assign()).await.unwrap_err();
     assert!(error.is_not_found(), "{error}");
     assert_eq!(node.ids().len(), 1);
@@ -492,8 +492,8 @@ async fn final_rejection_is_not_retried() {
 #[tokio::test]
 async fn read_skips_unreachable_and_lagging_nodes() {
     let behind = ApiError::ReplicaBehind { asked: "7".to_owned(), actual: "5".to_owned() };
-    let slow = MockNode::with_script(vec![MockReply::Reject(Box::new(behind)); 100]);
-    let good = MockNode::default();
+    let slow = CallNode::with_script(vec![MockReply::Reject(Box::new(behind)); 100]);
+    let good = CallNode::default();
     let client = client(&["127.0.0.1:1", &slow.serve().await, &good.serve().await]);
     for _ in 0..6 {
         let response = client.lookup("a", linearizable()).await.unwrap();
@@ -516,7 +516,7 @@ async fn unavailable_error_lists_addresses() {
 
 #[tokio::test]
 async fn import_resumes_after_last_acknowledged_chunk() {
-    let node = MockNode::default();
+    let node = CallNode::default();
     node.breaks_after.lock().unwrap().extend([3, 0, 5]);
     let client = client(&[&node.serve().await]);
     let chunks = ten_chunks();
@@ -546,7 +546,7 @@ fn ten_chunks() -> mpsc::Receiver<v1::ImportChunk> {
 
 #[tokio::test]
 async fn import_with_slow_source_survives_idle_closes() {
-    let node = MockNode::default();
+    let node = CallNode::default();
     node.closes_after.store(1, Ordering::Relaxed);
     let options = Options { attempts_max: 1, ..Options::default() };
     let client = Client::connect(&[node.serve().await], options).unwrap();
@@ -568,7 +568,7 @@ async fn import_with_slow_source_survives_idle_closes() {
 
 #[tokio::test]
 async fn import_continues_with_new_id_after_expiry() {
-    let node = MockNode::default();
+    let node = CallNode::default();
     *node.expires_at.lock().unwrap() = Some((0, 4));
     let client = client(&[&node.serve().await]);
     let totals = client.import(v1::ImportStart::default(), ten_chunks(), |_| ()).await.unwrap();
@@ -580,7 +580,7 @@ async fn import_continues_with_new_id_after_expiry() {
 
 #[tokio::test]
 async fn import_with_unknown_outcome_keeps_expired_id() {
-    let node = MockNode::default();
+    let node = CallNode::default();
     *node.expires_at.lock().unwrap() = Some((1, 1));
     node.breaks_after.lock().unwrap().push_back(0);
     let client = client(&[&node.serve().await]);
@@ -593,7 +593,7 @@ async fn import_with_unknown_outcome_keeps_expired_id() {
 
 #[tokio::test]
 async fn resumed_import_fails_on_expired_id() {
-    let node = MockNode::default();
+    let node = CallNode::default();
     *node.expires_at.lock().unwrap() = Some((0, 1));
     let client = client(&[&node.serve().await]);
     let start = v1::ImportStart { import_id: client.new_request_id(), ..Default::default() };
@@ -607,7 +607,7 @@ async fn resumed_import_fails_on_expired_id() {
 
 #[tokio::test]
 async fn list_paginates_and_truncated_export_fails() {
-    let node = MockNode::default();
+    let node = CallNode::default();
     let client = client(&[&node.serve().await]);
     let mut pages = client.list(v1::ListRequest::default());
     assert_eq!(pages.next().await.unwrap().unwrap().next_page_token, "second");
@@ -622,7 +622,7 @@ async fn list_paginates_and_truncated_export_fails() {
 
 #[tokio::test]
 async fn lookup_stream_responds_to_every_tag() {
-    let node = MockNode::default();
+    let node = CallNode::default();
     let client = client(&[&node.serve().await]);
     let mut stream = client.lookup_stream().await.unwrap();
     for tag in 0..10 {

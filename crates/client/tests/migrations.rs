@@ -26,7 +26,7 @@ const CHUNKS: usize = 200;
 
 /// A server that returns scripted errors, then succeeds.
 #[derive(Clone, Default)]
-struct MockNode {
+struct MigrationNode {
     errors: Arc<Mutex<VecDeque<Status>>>,
     /// Request IDs received, in order. List calls record their page token, and plans their routes.
     ids: Arc<Mutex<Vec<String>>>,
@@ -38,7 +38,7 @@ struct MockNode {
     ends_after: usize,
 }
 
-impl MockNode {
+impl MigrationNode {
     fn with_errors(errors: impl IntoIterator<Item = ApiError>) -> Self {
         let errors = errors.into_iter().map(Status::from).collect();
         Self { errors: Arc::new(Mutex::new(errors)), ..Self::default() }
@@ -98,7 +98,7 @@ impl MockNode {
 }
 
 #[tonic::async_trait]
-impl MigrationService for MockNode {
+impl MigrationService for MigrationNode {
     async fn plan_migration(
         &self,
         request: Request<Streaming<v1::PlanMigrationRequest>>,
@@ -284,8 +284,8 @@ fn start() -> v1::StageMigrationStart {
 
 #[tokio::test]
 async fn staging_finds_leader_before_sending_chunks() {
-    let leader = MockNode::default();
-    let follower = MockNode::with_errors([not_leader(&leader.serve().await)]);
+    let leader = MigrationNode::default();
+    let follower = MigrationNode::with_errors([not_leader(&leader.serve().await)]);
     let client = client(&[&follower.serve().await]);
     let mut received = Vec::new();
     let (chunks, _) = many_chunks();
@@ -299,7 +299,7 @@ async fn staging_finds_leader_before_sending_chunks() {
 
 #[tokio::test]
 async fn staging_stops_reading_when_server_stops() {
-    let node = MockNode { ends_after: 3, ..MockNode::default() };
+    let node = MigrationNode { ends_after: 3, ..MigrationNode::default() };
     let client = client(&[&node.serve().await]);
     let (chunks, produced) = many_chunks();
     let last = client.stage_migration(start(), chunks, |_| ()).await.unwrap();
@@ -310,7 +310,7 @@ async fn staging_stops_reading_when_server_stops() {
 
 #[tokio::test]
 async fn broken_staging_is_unavailable_and_not_resumed() {
-    let node = MockNode { breaks_after: 3, ..MockNode::default() };
+    let node = MigrationNode { breaks_after: 3, ..MigrationNode::default() };
     let client = client(&[&node.serve().await]);
     let (chunks, _) = many_chunks();
     let error = client.stage_migration(start(), chunks, |_| ()).await.unwrap_err();
@@ -323,7 +323,7 @@ async fn broken_staging_is_unavailable_and_not_resumed() {
 async fn rejected_staging_returns_reason() {
     let unknown =
         berth_core::Rejection::Unknown { kind: berth_core::ObjectKind::Migration, name: "1".to_owned() };
-    let node = MockNode::with_errors([ApiError::Rejected(unknown)]);
+    let node = MigrationNode::with_errors([ApiError::Rejected(unknown)]);
     let client = client(&[&node.serve().await]);
     let (_, no_chunks) = mpsc::channel(1);
     let error = client.stage_migration(start(), no_chunks, |_| ()).await.unwrap_err();
@@ -332,7 +332,7 @@ async fn rejected_staging_returns_reason() {
 
 #[tokio::test]
 async fn command_retries_with_same_request_id() {
-    let node = MockNode::default();
+    let node = MigrationNode::default();
     node.errors.lock().unwrap().push_back(Status::unavailable("the connection broke"));
     let client = client(&[&node.serve().await]);
     client.start_migration(v1::StartMigrationRequest::default()).await.unwrap();
@@ -343,7 +343,7 @@ async fn command_retries_with_same_request_id() {
 
 #[tokio::test]
 async fn member_pages_come_from_one_node() {
-    let (a, b) = (MockNode::default(), MockNode::default());
+    let (a, b) = (MigrationNode::default(), MigrationNode::default());
     let client = client(&[&a.serve().await, &b.serve().await]);
     let mut pages = client.members(v1::ListMembersRequest::default());
     while pages.next().await.unwrap().is_some() {}
@@ -356,13 +356,13 @@ async fn member_pages_come_from_one_node() {
 async fn plan_fails_over_with_all_chunks() {
     let start = v1::PlanMigrationStart { spec: Some(v1::MigrationSpec::default()), ..Default::default() };
     let not_serving = ApiError::NotServing { state: "it is stopping".to_owned() };
-    let (stopped, healthy) = (MockNode::with_errors(vec![not_serving; 9]), MockNode::default());
+    let (stopped, healthy) = (MigrationNode::with_errors(vec![not_serving; 9]), MigrationNode::default());
     let client = client(&[&stopped.serve().await, &healthy.serve().await]);
     let response = client.plan_migration(start.clone(), || many_chunks().0).await.unwrap();
     assert_eq!(response.plan.unwrap().population, CHUNKS as u64, "one node received every chunk");
 
     let unknown = berth_core::Rejection::Unknown { kind: berth_core::ObjectKind::Hub, name: "h".to_owned() };
-    let node = MockNode::with_errors([ApiError::Rejected(unknown)]);
+    let node = MigrationNode::with_errors([ApiError::Rejected(unknown)]);
     let client = self::client(&[&node.serve().await]);
     let error = client.plan_migration(start, || many_chunks().0).await.unwrap_err();
     assert!(error.is_not_found() && error.to_string().contains("hub `h`"), "{error}");

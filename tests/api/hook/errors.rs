@@ -6,12 +6,12 @@ use berth_server::run::Dependencies;
 use serde_json::{Value, json};
 
 use super::call::{self, allocate, body, post, send};
-use super::{HookTest, SCOPE, SECRET};
+use super::{HookNode, SCOPE, SECRET};
 use crate::{HUB_1, HUB_2, HUB_3, TestNode, apply, assignment};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn invalid_calls_are_counted_and_write_nothing() {
-    let test = HookTest::start().await;
+    let test = HookNode::start().await;
     let before = test.revision();
     let valid_body = body("pump-1", &[HUB_1]).to_string();
     let changed = |change: fn(&mut Value)| {
@@ -98,7 +98,7 @@ async fn invalid_calls_are_counted_and_write_nothing() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn unlinked_hub_is_drift_until_linked() {
-    let mut test = HookTest::start().await;
+    let mut test = HookNode::start().await;
     let row = v1::DeviceAssignment { scope: SCOPE.to_owned(), ..assignment("pump-1", HUB_1) };
     let epoch = test.server.try_assign(row).await.unwrap().epoch;
     for _ in 0..2 {
@@ -126,7 +126,7 @@ async fn unlinked_hub_is_drift_until_linked() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn secret_rotates_without_restart() {
-    let test = HookTest::start().await;
+    let test = HookNode::start().await;
     let path = test.secrets.path().join("hook");
     let next = "the-next-secret-0123456789";
     let status_with = async |secret: &str| {

@@ -4,7 +4,7 @@ use super::*;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn evacuation_checks_capacity_and_runs_automatically() {
-    let mut test = MigrationTest::start(MANY).await;
+    let mut test = MigrationNode::start(MANY).await;
     let evacuate = v1::EvacuateRequest {
         reason: "its region is down".to_owned(),
         source: Some(hub(HUB_1)),
@@ -69,7 +69,7 @@ async fn evacuation_checks_capacity_and_runs_automatically() {
 /// A device is in at most one migration.
 #[tokio::test(flavor = "multi_thread")]
 async fn only_evacuation_takes_members_of_other_migrations() {
-    let mut test = MigrationTest::start(60).await;
+    let mut test = MigrationNode::start(60).await;
     test.create(v1::MigrationSpec { mode: v1::MigrationMode::Handover as i32, ..listed_cut_over() }).await;
     let start = v1::StageMigrationStart { name: "migrations/1".to_owned(), seal: true, ..Default::default() };
     test.stage(start, ids("d", 0..40)).await;
@@ -125,7 +125,7 @@ async fn only_evacuation_takes_members_of_other_migrations() {
 /// These devices have no scope, so they settle as soon as they flip.
 #[tokio::test(flavor = "multi_thread")]
 async fn settled_evacuation_can_be_rolled_back() {
-    let mut test = MigrationTest::start(3).await;
+    let mut test = MigrationNode::start(3).await;
     let evacuate = |from: &str, to: &str| v1::EvacuateRequest {
         reason: "its region is down".to_owned(),
         source: Some(hub(from)),

@@ -7,7 +7,7 @@ use tonic::Status;
 
 use super::*;
 
-impl MigrationTest {
+impl MigrationNode {
     async fn try_plan(
         &mut self,
         spec: v1::MigrationSpec,
@@ -66,7 +66,7 @@ fn pair(from: &str, to: &str, devices: u64) -> v1::PlannedPair {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn selector_plan_matches_staging() {
-    let mut test = MigrationTest::start(MANY).await;
+    let mut test = MigrationNode::start(MANY).await;
     test.server.assign("other", HUB_3).await;
     let canary = v1::WaveSize { size: Some(v1::wave_size::Size::Devices(50)) };
     let share = v1::WaveSize { size: Some(v1::wave_size::Size::BasisPoints(1_000)) };
@@ -104,7 +104,7 @@ async fn selector_plan_matches_staging() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn list_plan_matches_staging() {
-    let mut test = MigrationTest::start(12_000).await;
+    let mut test = MigrationNode::start(12_000).await;
     test.server.assign("at-target", HUB_2).await;
     let mut devices = ids("d", 0..12_000);
     devices.insert(7, "unknown".to_owned());
@@ -132,7 +132,7 @@ async fn list_plan_matches_staging() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn plan_reports_missing_capacity() {
-    let mut test = MigrationTest::start(100).await;
+    let mut test = MigrationNode::start(100).await;
     let limit = |devices| Some(v1::DesiredLimit { devices: Some(devices) });
     let tight = v1::DesiredHub {
         name: HUB_2.to_owned(),
@@ -168,7 +168,7 @@ async fn plan_reports_missing_capacity() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn invalid_plan_requests_are_rejected() {
-    let mut test = MigrationTest::start(3).await;
+    let mut test = MigrationNode::start(3).await;
     let to = |name: &str| v1::MigrationSpec { target: Some(hub(name)), ..hub_cut_over() };
     assert_eq!(expect_error(test.try_plan(to("nowhere.example"), &[]).await).0, Code::NotFound);
     let (code, error) = expect_error(test.try_plan(to(HUB_1), &[]).await);
@@ -196,7 +196,7 @@ async fn invalid_plan_requests_are_rejected() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn seal_rejects_a_list_that_differs_from_the_plan() {
-    let mut test = MigrationTest::start(33).await;
+    let mut test = MigrationNode::start(33).await;
     let token = test.try_plan(listed_cut_over(), &[ids("d", 0..2)]).await.unwrap().into_inner().plan_token;
     for (number, devices, is_sealed) in [(1, ids("d", 2..33), false), (2, ids("d", 0..2), true)] {
         let migration =
@@ -219,7 +219,7 @@ async fn seal_rejects_a_list_that_differs_from_the_plan() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn plan_of_existing_migration_covers_remaining_members() {
-    let mut test = MigrationTest::start(30).await;
+    let mut test = MigrationNode::start(30).await;
     test.create(hub_cut_over()).await;
     test.stage_selected("migrations/1").await;
     test.wait_for_phase("migrations/1", v1::MigrationPhase::Staged).await;
@@ -233,7 +233,7 @@ async fn plan_of_existing_migration_covers_remaining_members() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn stale_plan_token_is_rejected() {
-    let mut test = MigrationTest::start(30).await;
+    let mut test = MigrationNode::start(30).await;
     let token = test.try_plan(hub_cut_over(), &[]).await.unwrap().into_inner().plan_token;
     // An unrelated write does not invalidate the token.
     let unplaced = v1::DeviceAssignment { device_id: "unplaced".to_owned(), ..Default::default() };

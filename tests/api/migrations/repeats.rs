@@ -5,11 +5,11 @@ use berth_proto::v1::stage_migration_request::Message;
 use futures_util::stream;
 use tonic::Code;
 
-use super::{MigrationTest, hub_cut_over};
+use super::{MigrationNode, hub_cut_over};
 use crate::{expect_error, request_id};
 
 /// Cancels a migration and forgets it three times under one request ID.
-async fn forget_repeatedly(test: &mut MigrationTest, name: &str) {
+async fn forget_repeatedly(test: &mut MigrationNode, name: &str) {
     let cancel = v1::CancelMigrationRequest { name: name.to_owned(), ..Default::default() };
     test.migrations.cancel_migration(cancel).await.unwrap();
     let expected_revision = test.wait_for_phase(name, v1::MigrationPhase::Cancelled).await.revision;
@@ -32,7 +32,7 @@ async fn forget_repeatedly(test: &mut MigrationTest, name: &str) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn repeats_succeed_after_the_migration_is_forgotten() {
-    let mut test = MigrationTest::start(2_500).await;
+    let mut test = MigrationNode::start(2_500).await;
     let empty = test.create(hub_cut_over()).await.name;
     forget_repeatedly(&mut test, &empty).await;
 

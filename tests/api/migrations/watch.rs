@@ -6,14 +6,14 @@ use tonic::Streaming;
 
 use super::*;
 
-async fn watch(test: &mut MigrationTest, name: &str) -> Streaming<v1::WatchMigrationResponse> {
+async fn watch(test: &mut MigrationNode, name: &str) -> Streaming<v1::WatchMigrationResponse> {
     let request = v1::WatchMigrationRequest { name: name.to_owned() };
     test.migrations.watch_migration(request).await.unwrap().into_inner()
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn watch_streams_progress_until_migration_ends() {
-    let mut test = MigrationTest::start(40).await;
+    let mut test = MigrationNode::start(40).await;
     test.create(hub_cut_over()).await;
     let start = Instant::now();
     let mut responses = watch(&mut test, "migrations/1").await;
@@ -60,7 +60,7 @@ async fn watch_streams_progress_until_migration_ends() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn shutdown_ends_watch_streams_promptly() {
-    let mut test = MigrationTest::start(1).await;
+    let mut test = MigrationNode::start(1).await;
     test.create(hub_cut_over()).await;
     let mut responses = watch(&mut test, "migrations/1").await;
     responses.message().await.unwrap().unwrap();

@@ -12,7 +12,7 @@ use berth_tests::node::RunningNode;
 use berth_tests::process::eventually;
 
 use super::cluster::TestCluster;
-use super::test_bed::{SCOPE, TestBed, assigned, hub_of, lookup_client, node_metric, request, topology};
+use super::test_bed::{SCOPE, MockAzureBed, assigned, hub_of, lookup_client, node_metric, request, topology};
 use crate::{HUB_1, HUB_2, apply, assignment};
 
 /// Time for which a follower caches that the leader's budget is exhausted.
@@ -27,7 +27,7 @@ fn small_budget() -> v1::ApplyRequest {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn joined_and_cached_reports_need_no_budget() {
-    let mut bed = TestBed::start().await;
+    let mut bed = MockAzureBed::start().await;
     bed.server.topology.apply(small_budget()).await.unwrap();
     let (first, second) = (bed.enroll("d-1", HUB_1).await, bed.enroll("d-2", HUB_1).await);
     for id in ["d-1", "d-2"] {
@@ -35,7 +35,7 @@ async fn joined_and_cached_reports_need_no_budget() {
         bed.authority.set_identity(id, Ok(ObservedIdentity::Enabled));
     }
     bed.authority.hold();
-    let report = |bed: &TestBed| {
+    let report = |bed: &MockAzureBed| {
         let (mut lookups, request) = (bed.server.lookups.clone(), bed.request("d-1", HUB_1, first));
         tokio::spawn(async move { lookups.report(request).await.unwrap().into_inner() })
     };

@@ -12,7 +12,7 @@ use tonic::Code;
 use tonic::transport::Channel;
 
 use super::cluster::TestCluster;
-use super::test_bed::{SCOPE, TestBed, assigned, node_metric, reconcile_client};
+use super::test_bed::{SCOPE, MockAzureBed, assigned, node_metric, reconcile_client};
 use crate::{HUB_1, HUB_2, assignment};
 
 /// Time that a new leader waits before its first write.
@@ -29,7 +29,7 @@ async fn enforce(
 
 #[tokio::test(flavor = "multi_thread")]
 async fn new_leader_delays_azure_writes() {
-    let mut bed = TestBed::start().await;
+    let mut bed = MockAzureBed::start().await;
     let mut client = reconcile_client(&bed.server.node);
     bed.enroll("d-1", HUB_1).await;
     let before = START_MS - 1;

@@ -16,7 +16,7 @@ use tonic::transport::Channel;
 use tonic::{Code, Status};
 
 use super::cluster::TestCluster;
-use super::test_bed::{SCOPE, TestBed, assigned, node_metric};
+use super::test_bed::{SCOPE, MockAzureBed, assigned, node_metric};
 use crate::{HUB_1, HUB_2, assignment};
 
 const ID: &str = "d-1";
@@ -54,8 +54,8 @@ fn hub(step: &FollowResponse) -> &str {
 }
 
 /// Starts with a full budget, and a device that its hub lacks.
-async fn with_registration(state: ObservedRegistration) -> TestBed {
-    let mut bed = TestBed::start().await;
+async fn with_registration(state: ObservedRegistration) -> MockAzureBed {
+    let mut bed = MockAzureBed::start().await;
     bed.enroll(ID, HUB_1).await;
     bed.authority.set_registration(ID, Ok(Some(state)));
     bed.authority.set_identity(ID, Ok(ObservedIdentity::Missing));
@@ -165,7 +165,7 @@ async fn first_step_without_a_hub_asks_azure() {
 #[tokio::test(flavor = "multi_thread")]
 async fn thousand_waiting_operations_leave_their_channel_free() {
     // Operations wait only for a device whose hub was chosen in the last minute.
-    let mut bed = TestBed::start().await;
+    let mut bed = MockAzureBed::start().await;
     bed.enroll(ID, HUB_1).await;
     bed.authority.set_registration(ID, Ok(Some(ObservedRegistration::Unassigned)));
     bed.clock.advance(Duration::from_secs(30));

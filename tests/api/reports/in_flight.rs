@@ -19,7 +19,7 @@ use tokio::sync::watch;
 use tonic::Code;
 
 use super::read_through::lookup_request;
-use super::test_bed::{TestBed, assigned, hub_of, request, topology};
+use super::test_bed::{MockAzureBed, assigned, hub_of, request, topology};
 use crate::{HUB_1, HUB_2, HUB_3, TestNode, apply, assignment};
 
 /// Maximum time that a lookup waits for DPS, across all scopes.
@@ -81,7 +81,7 @@ async fn read_through_has_one_deadline_for_all_scopes() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn stale_query_result_records_no_drift() {
-    let mut bed = TestBed::start().await;
+    let mut bed = MockAzureBed::start().await;
     let epoch = bed.enroll("d-1", HUB_1).await;
     bed.authority.set_registration("d-1", Ok(Some(assigned("d-1", HUB_3, None))));
     bed.authority.hold();
@@ -102,7 +102,7 @@ async fn stale_query_result_records_no_drift() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn assignment_during_read_through_wins() {
-    let mut bed = TestBed::start().await;
+    let mut bed = MockAzureBed::start().await;
     bed.authority.set_registration("new-1", Ok(Some(assigned("new-1", HUB_2, None))));
     bed.authority.hold();
     let mut lookups = bed.server.lookups.clone();
@@ -120,7 +120,7 @@ async fn assignment_during_read_through_wins() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn node_restarts_after_crash_during_query() {
-    let mut bed = TestBed::start().await;
+    let mut bed = MockAzureBed::start().await;
     let epoch = bed.enroll("d-1", HUB_1).await;
     bed.clock.advance(Duration::from_secs(600));
     let updated = bed.clock.now_ms() - 1_000;
@@ -129,12 +129,12 @@ async fn node_restarts_after_crash_during_query() {
     let (mut lookups, request) = (bed.server.lookups.clone(), bed.request("d-1", HUB_1, epoch));
     let report = tokio::spawn(async move { lookups.report(request).await });
     bed.authority.wait_for_calls(1).await;
-    let TestBed { server, clock, authority } = bed;
+    let MockAzureBed { server, clock, authority } = bed;
     let halted = server.node.halt().await;
     drop(report.await.unwrap());
     // The pending query must not keep the data directory locked.
     let server = TestNode::open(halted).await;
-    let mut bed = TestBed { server, clock, authority };
+    let mut bed = MockAzureBed { server, clock, authority };
     bed.authority.release();
     let mapping = bed.server.get("d-1").await.unwrap();
     assert_eq!((mapping.hub.as_str(), mapping.epoch), (HUB_1, epoch), "the old query must have no effect");

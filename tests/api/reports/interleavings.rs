@@ -215,7 +215,7 @@ impl Authority for ModelAuthority {
     }
 }
 
-struct Simulation {
+struct Interleaving {
     server: TestNode,
     clock: ManualClock,
     azure: Arc<Mutex<AzureModel>>,
@@ -228,7 +228,7 @@ struct Simulation {
     assigned_hubs: BTreeSet<(usize, String)>,
 }
 
-impl Simulation {
+impl Interleaving {
     async fn start() -> Self {
         let (clock, paused) = (ManualClock::default(), watch::Sender::new(false));
         let device = |id: &&str| {
@@ -440,7 +440,7 @@ fn directory_converges_under_any_interleaving() {
     let hubs = prop::collection::vec(0..HUBS.len(), DEVICES.len());
     let outcome = TestRunner::new(config).run(&(steps, hubs), |(steps, hubs)| {
         runtime.block_on(async {
-            let mut test = Simulation::start().await;
+            let mut test = Interleaving::start().await;
             for step in steps {
                 test = test.run_step(step).await;
             }

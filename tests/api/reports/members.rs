@@ -9,7 +9,7 @@ use berth_proto::v1::{HubObservation, MigrationPhase, ReportFinding};
 use tonic::Code;
 use tonic::transport::Channel;
 
-use super::test_bed::{TestBed, assigned, hub_of};
+use super::test_bed::{MockAzureBed, assigned, hub_of};
 use crate::{HUB_1, HUB_2};
 
 const NAME: &str = "migrations/1";
@@ -41,7 +41,7 @@ async fn stage_handover(migrations: &mut MigrationServiceClient<Channel>) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn report_detects_arrival_of_unscoped_member() {
-    let mut bed = TestBed::start().await;
+    let mut bed = MockAzureBed::start().await;
     let epoch = bed.server.assign("unscoped", HUB_1).await.epoch;
     let mut migrations = MigrationServiceClient::new(bed.server.node.channel());
     stage_handover(&mut migrations).await;
@@ -84,7 +84,7 @@ async fn report_detects_arrival_of_unscoped_member() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn arrival_that_a_report_reveals_has_the_evidence_of_dps() {
-    let mut bed = TestBed::start().await;
+    let mut bed = MockAzureBed::start().await;
     let epoch = bed.enroll("d-1", HUB_1).await;
     let mut migrations = MigrationServiceClient::new(bed.server.node.channel());
     stage_handover(&mut migrations).await;

@@ -11,7 +11,7 @@ use berth_proto::v1::{HubObservation, NegativeKind, ReportFinding};
 use berth_reconcile::AuthorityError;
 use tonic::Code;
 
-use super::test_bed::{SCOPE, TestBed, assigned, hub_of, topology};
+use super::test_bed::{SCOPE, MockAzureBed, assigned, hub_of, topology};
 use crate::{HUB_1, HUB_2, HUB_3, apply, assignment};
 
 pub fn lookup_request(device: &str, consistency: Consistency) -> v1::LookupRequest {
@@ -21,7 +21,7 @@ pub fn lookup_request(device: &str, consistency: Consistency) -> v1::LookupReque
     }
 }
 
-pub async fn look_up(bed: &mut TestBed, device: &str) -> Result<String, ApiError> {
+pub async fn look_up(bed: &mut MockAzureBed, device: &str) -> Result<String, ApiError> {
     let request = lookup_request(device, Consistency::Linearizable);
     let response = bed.server.lookups.lookup(request).await.map_err(ApiError::from)?.into_inner();
     match response.result {
@@ -39,7 +39,7 @@ fn no_hub(response: Result<String, ApiError>) -> (NegativeKind, Duration) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn concurrent_lookups_adopt_device_with_one_query() {
-    let mut bed = TestBed::start().await;
+    let mut bed = MockAzureBed::start().await;
     bed.authority.set_registration("new-1", Ok(Some(assigned("new-1", HUB_2, None))));
     let local =
         bed.server.lookups.lookup(lookup_request("new-1", Consistency::Local)).await.unwrap().into_inner();
@@ -72,7 +72,7 @@ async fn concurrent_lookups_adopt_device_with_one_query() {
 /// A device that moved from test to production is registered in both scopes.
 #[tokio::test(flavor = "multi_thread")]
 async fn newest_registration_wins_across_scopes() {
-    let mut bed = TestBed::start().await;
+    let mut bed = MockAzureBed::start().await;
     let mut desired = topology();
     let other = v1::DesiredScope { name: "0ne00000099".to_owned(), ..desired.scopes[0].clone() };
     desired.scopes.push(other);
@@ -98,7 +98,7 @@ async fn newest_registration_wins_across_scopes() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn negative_results_are_cached_and_not_adopted() {
-    let mut bed = TestBed::start().await;
+    let mut bed = MockAzureBed::start().await;
     for round in 1..=2 {
         for _ in 0..50 {
             let (kind, remember_for) = no_hub(look_up(&mut bed, "unknown").await);
@@ -138,7 +138,7 @@ async fn negative_results_are_cached_and_not_adopted() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn failed_query_is_not_reported_as_unknown_device() {
-    let mut bed = TestBed::start().await;
+    let mut bed = MockAzureBed::start().await;
     bed.authority.set_registration("lost", Err(AuthorityError::Unavailable("no route".to_owned())));
     for _ in 0..20 {
         let error = look_up(&mut bed, "lost").await.unwrap_err();
@@ -167,7 +167,7 @@ async fn failed_query_is_not_reported_as_unknown_device() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn unknown_devices_consume_the_read_through_budget() {
-    let mut bed = TestBed::start().await;
+    let mut bed = MockAzureBed::start().await;
     let (mut unknown, mut spent) = (0, 0);
     for step in 0..100 {
         for n in 0..5 {
@@ -188,7 +188,7 @@ async fn unknown_devices_consume_the_read_through_budget() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn exhausted_budget_is_not_cached_per_device() {
-    let mut bed = TestBed::start().await;
+    let mut bed = MockAzureBed::start().await;
     let percent = |budget_percent| {
         let scope = v1::DesiredScope {
             name: SCOPE.to_owned(),
@@ -212,7 +212,7 @@ async fn exhausted_budget_is_not_cached_per_device() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn unadoptable_device_returns_drift_error() {
-    let mut bed = TestBed::start().await;
+    let mut bed = MockAzureBed::start().await;
     let set_state = |state: v1::AcceptState| {
         let hub =
             v1::DesiredHub { name: HUB_2.to_owned(), state: Some(state as i32), ..v1::DesiredHub::default() };
@@ -267,7 +267,7 @@ async fn waiter_limit_does_not_block_other_lookups() {
     }
     /// Maximum number of calls that wait for one query.
     const WAITERS_MAX: usize = 1_024;
-    let mut bed = TestBed::start().await;
+    let mut bed = MockAzureBed::start().await;
     bed.server.assign("d-1", HUB_1).await;
     bed.authority.set_registration("new-1", Ok(Some(assigned("new-1", HUB_2, None))));
     bed.authority.hold();
@@ -318,7 +318,7 @@ async fn waiter_limit_does_not_block_other_lookups() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn shared_query_does_not_verify_a_different_device() {
-    let mut bed = TestBed::start().await;
+    let mut bed = MockAzureBed::start().await;
     let row = v1::DeviceAssignment {
         scope: SCOPE.to_owned(),
         registration_id: "y".to_owned(),
@@ -347,7 +347,7 @@ async fn shared_query_does_not_verify_a_different_device() {
 #[tokio::test(flavor = "multi_thread")]
 async fn resolver_repeats_an_unknown_device_only_if_a_scope_reads_through() {
     const UNKNOWN: &str = "berth_lookups_total{outcome=\"unknown\"}";
-    let mut bed = TestBed::start().await;
+    let mut bed = MockAzureBed::start().await;
     let options = berth_client::Options { hedge_after: Duration::from_secs(60), ..Default::default() };
     let client = berth_client::Client::connect(&[bed.server.node.endpoint()], options).unwrap();
     let resolver = berth_client::Resolver::new(client, Default::default()).unwrap();

@@ -13,7 +13,7 @@ use berth_proto::v1::{HubObservation, NegativeKind, ReportFinding};
 use berth_reconcile::AuthorityError;
 
 use super::read_through::{look_up, lookup_request};
-use super::test_bed::{SCOPE, TestBed, assigned, negative_of, topology};
+use super::test_bed::{SCOPE, MockAzureBed, assigned, negative_of, topology};
 use crate::{HUB_1, HUB_2, apply, assignment};
 
 fn no_hub(response: Result<String, ApiError>) -> (NegativeKind, u64) {
@@ -24,7 +24,7 @@ fn no_hub(response: Result<String, ApiError>) -> (NegativeKind, u64) {
 }
 
 /// Adopts a device on the first hub by read-through. Returns its epoch.
-async fn adopt(bed: &mut TestBed, device: &str) -> u64 {
+async fn adopt(bed: &mut MockAzureBed, device: &str) -> u64 {
     bed.authority.set_registration(device, Ok(Some(assigned(device, HUB_1, None))));
     assert_eq!(look_up(bed, device).await.unwrap(), HUB_1);
     bed.server.get(device).await.unwrap().epoch
@@ -32,7 +32,7 @@ async fn adopt(bed: &mut TestBed, device: &str) -> u64 {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn lookup_rechecks_negative_result_after_expiry() {
-    let mut bed = TestBed::start().await;
+    let mut bed = MockAzureBed::start().await;
     for (device, state, kind, seconds) in [
         ("d-1", ObservedRegistration::Assigning, NegativeKind::Enrolling, 2),
         (
@@ -74,7 +74,7 @@ async fn lookup_rechecks_negative_result_after_expiry() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn lookup_detects_reenabled_identity() {
-    let mut bed = TestBed::start().await;
+    let mut bed = MockAzureBed::start().await;
     let epoch = bed.enroll("d-1", HUB_1).await;
     bed.authority.set_registration("d-1", Ok(Some(assigned("d-1", HUB_1, None))));
     bed.authority.set_identity("d-1", Ok(ObservedIdentity::Disabled));
@@ -95,7 +95,7 @@ async fn lookup_detects_reenabled_identity() {
 /// Hub credentials are optional.
 #[tokio::test(flavor = "multi_thread")]
 async fn lookup_detects_registration_without_hub_credential() {
-    let mut bed = TestBed::start().await;
+    let mut bed = MockAzureBed::start().await;
     let row = v1::DeviceAssignment {
         scope: SCOPE.to_owned(),
         registration_id: "d-1".to_owned(),
@@ -115,7 +115,7 @@ async fn lookup_detects_registration_without_hub_credential() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn lookup_detects_first_registration() {
-    let mut bed = TestBed::start().await;
+    let mut bed = MockAzureBed::start().await;
     // The mapping has no hub to enforce, so the leader adopts the hub from DPS.
     let mut desired = topology();
     desired.scopes[0].repair = Some(v1::RepairRule::Enforce.into());
@@ -147,7 +147,7 @@ async fn lookup_detects_first_registration() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn failed_recheck_returns_the_stored_status() {
-    let mut bed = TestBed::start().await;
+    let mut bed = MockAzureBed::start().await;
     let mut epochs = Vec::new();
     for n in 0..20 {
         let (device, row) = (format!("d-{n}"), assignment(&format!("d-{n}"), ""));

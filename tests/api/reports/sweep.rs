@@ -13,17 +13,17 @@ use tonic::Code;
 use tonic::transport::Channel;
 
 use super::cluster::TestCluster;
-use super::test_bed::{SCOPE, TestBed, assigned};
+use super::test_bed::{SCOPE, MockAzureBed, assigned};
 use crate::{HUB_1, HUB_2, HUB_3, assignment};
 
 struct SweepTest {
-    bed: TestBed,
+    bed: MockAzureBed,
     client: ReconcileServiceClient<Channel>,
 }
 
 impl SweepTest {
     async fn start() -> Self {
-        let bed = TestBed::start().await;
+        let bed = MockAzureBed::start().await;
         Self { client: ReconcileServiceClient::new(bed.server.node.channel()), bed }
     }
 

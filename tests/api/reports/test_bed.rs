@@ -63,13 +63,13 @@ pub fn negative_of(response: &v1::ReportResponse) -> v1::Negative {
     }
 }
 
-pub struct TestBed {
+pub struct MockAzureBed {
     pub server: TestNode,
     pub clock: ManualClock,
     pub authority: MockAuthority,
 }
 
-impl TestBed {
+impl MockAzureBed {
     pub async fn start() -> Self {
         let (clock, authority) = (ManualClock::default(), MockAuthority::new());
         let injected = Dependencies {

@@ -9,7 +9,7 @@ use super::case::Trait;
 use super::checks::Invariant;
 use super::world::{Device, Fleet};
 use crate::app::{Answer, Operation};
-use crate::test_bed::{HUBS, TestBed};
+use crate::test_bed::{HUBS, AzureBed};
 use crate::{KEY, gateway};
 
 const PROMPT_SECONDS: u64 = 10;
@@ -23,7 +23,7 @@ pub struct GatewayApp {
 }
 
 impl GatewayApp {
-    async fn start(bed: &TestBed) -> Self {
+    async fn start(bed: &AzureBed) -> Self {
         let mut settings = gateway::settings(bed);
         // The gateway's own signatures would expire when the emulator's clock jumps.
         let token = format!("token-file:{}", bed.dir.path().join("arm-token").display());

@@ -18,7 +18,7 @@ use super::answers::GatewayApp;
 use super::case::{DEVICES, HUB_COUNT, Kind, Trait};
 use super::checks::Invariant;
 use super::without_dps::PUMP;
-use crate::test_bed::{DPS, HOOK_SECRET, HUBS, SCOPE, SECOND_DPS, SECOND_SCOPE, TestBed, device, emulator};
+use crate::test_bed::{DPS, HOOK_SECRET, HUBS, SCOPE, SECOND_DPS, SECOND_SCOPE, AzureBed, device, emulator};
 use crate::{KEY, OTHER_KEY};
 
 pub const ACTOR: &str = "operator";
@@ -36,7 +36,7 @@ const TWIN_WARNINGS: [&str; 5] = [
 const JUMPS_MAX: u32 = 2_000;
 
 pub struct Fleet {
-    pub bed: TestBed,
+    pub bed: AzureBed,
     pub app: Resolver,
     /// It starts at its first call.
     pub gateway: Option<GatewayApp>,
@@ -136,7 +136,7 @@ impl Fleet {
     pub async fn configured(traits: &[Trait], edit: impl FnOnce(&mut Config)) -> Self {
         let emulator =
             emulator().quota_factor(QUOTA_FACTOR).edit(|config| super::azure::configure(config, traits));
-        let bed = TestBed::real_time(emulator.edit(edit), QUOTA_FACTOR).await;
+        let bed = AzureBed::real_time(emulator.edit(edit), QUOTA_FACTOR).await;
         let mut fleet = Self {
             app: resolver(&bed),
             bed,
@@ -560,7 +560,7 @@ pub fn attestation() -> Attestation {
 }
 
 /// The resolver has no fallbacks, so it returns what the cluster says.
-fn resolver(bed: &TestBed) -> Resolver {
+fn resolver(bed: &AzureBed) -> Resolver {
     let options = ResolverOptions { last_resort: Source::Linearizable, ..ResolverOptions::default() };
     Resolver::new(bed.client.clone(), options).unwrap()
 }

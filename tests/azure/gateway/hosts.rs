@@ -18,7 +18,7 @@ async fn every_mix_of_host_names_reaches_the_hub() {
                 .map(|form| format!("h{n}.{}azure-devices.{}", forms[form % 3], ["net", "us", "cn"][n / 27]))
         })
         .collect();
-    let bed = TestBed::start(emulator().edit(|config| {
+    let bed = AzureBed::start(emulator().edit(|config| {
         config.switches.distrust_national_classic_hosts = true;
         let template = config.hubs[0].clone();
         let hub =

@@ -14,7 +14,7 @@ use berth_tests::process::eventually;
 use http::{HeaderMap, Method};
 
 use super::{GatewayTest, device, in_flight, send};
-use crate::test_bed::{DPS, HUBS, SCOPE, TestBed};
+use crate::test_bed::{DPS, HUBS, SCOPE, AzureBed};
 
 /// Builds the header that sets the caller's timeout.
 fn timeout_header(ms: u32) -> HeaderMap {
@@ -205,7 +205,7 @@ async fn not_found_from_cached_hub_returns_503() {
     test.app.twin(&device("a-000000")).await.unwrap();
     test.bed.run(place("a-000000", HUBS[1])).await;
     let GatewayTest { bed, gateway, app } = test;
-    let TestBed { node, azure, dir, .. } = bed;
+    let AzureBed { node, azure, dir, .. } = bed;
     node.shutdown().await;
     let (status, headers, body) =
         send(&app, Method::GET, &["twins", "a-000000"], timeout_header(5_000), "").await;

@@ -13,7 +13,7 @@ use serde_json::json;
 
 use super::MigrationTest;
 use crate::gateway::service_api::call;
-use crate::test_bed::{HUBS, TestBed, emulator, fail};
+use crate::test_bed::{HUBS, AzureBed, emulator, fail};
 
 const QUOTA_FACTOR: u32 = 100;
 /// Longer than any test, so that only an early end of the wait can release a device.
@@ -34,7 +34,7 @@ impl MigrationTest {
     pub(super) async fn stubborn_fleet(devices: u32, edit: impl FnOnce(&mut Config)) -> Self {
         let fleet = Devices::new("sim-", devices).ignoring_nudges().retries_ms(200, 2_000).hub_attempts(1);
         let emulator = emulator().quota_factor(QUOTA_FACTOR).quick_polls().devices(fleet).edit(edit);
-        let test = Self::new(TestBed::real_time(emulator, QUOTA_FACTOR).await);
+        let test = Self::new(AzureBed::real_time(emulator, QUOTA_FACTOR).await);
         test.wait_for_connected(0, devices).await;
         test.bed.assign("sim-", HUBS[0], devices).await;
         test
@@ -42,7 +42,7 @@ impl MigrationTest {
 
     /// Starts a handover of one device that never registers again, and waits until it is disabled.
     async fn with_disabled_device() -> Self {
-        let mut test = Self::new(TestBed::real_time(emulator(), 1).await);
+        let mut test = Self::new(AzureBed::real_time(emulator(), 1).await);
         test.bed.seed_and_assign("sim-", HUBS[0], 1).await;
         test.edit_identity(0, 0, |identity| identity.status_reason = Some("in service".to_owned())).await;
         test.start_handover(v1::MigrationSpec::default()).await;
@@ -215,7 +215,7 @@ async fn search_releases_disconnect_that_lands_late() {
     const LATENCY: Duration = Duration::from_secs(120);
     const PUT: &str = "hub.identity.put";
     let bed =
-        TestBed::configured_in_real_time(emulator(), 1, |config| config.finishes_abandoned_calls = true)
+        AzureBed::configured_in_real_time(emulator(), 1, |config| config.finishes_abandoned_calls = true)
             .await;
     let mut test = MigrationTest::new(bed);
     test.bed.seed_and_assign("sim-", HUBS[0], 1).await;
@@ -325,7 +325,7 @@ async fn edge_guard_queries_children_of_device_with_a_quote_in_its_id() {
         config.hubs[0].query_lag_ms = 0;
     };
     let mut test =
-        MigrationTest::new(TestBed::real_time(emulator().devices(fleet).edit(edit), QUOTA_FACTOR).await);
+        MigrationTest::new(AzureBed::real_time(emulator().devices(fleet).edit(edit), QUOTA_FACTOR).await);
     test.wait_for_connected(0, 1).await;
     test.bed.assign("o'hara-", HUBS[0], 1).await;
     test.start_handover(v1::MigrationSpec::default()).await;

@@ -6,7 +6,7 @@ use berth_client::v1;
 use berth_emulator::Command;
 
 use super::{DEVICES, MigrationTest};
-use crate::test_bed::{HUBS, TestBed, emulator, fail};
+use crate::test_bed::{HUBS, AzureBed, emulator, fail};
 
 /// A fault count that no test exhausts.
 const ALWAYS: u32 = 1_000_000;
@@ -88,7 +88,7 @@ async fn rejected_credential_appears_in_history() {
 #[tokio::test(flavor = "multi_thread")]
 async fn late_arrival_is_detected_while_others_are_instructed() {
     const MANY: u32 = 300;
-    let mut test = MigrationTest::new(TestBed::real_time(emulator().quota_factor(2), 2).await);
+    let mut test = MigrationTest::new(AzureBed::real_time(emulator().quota_factor(2), 2).await);
     test.bed.seed_and_assign("unit-", HUBS[0], MANY).await;
     test.start_handover(v1::MigrationSpec::default()).await;
     let instructed = async |test: &mut MigrationTest| test.get().await.members.unwrap().instructed;

@@ -8,7 +8,7 @@ use berth_tests::process::eventually;
 use tokio::task::JoinSet;
 
 use super::MigrationTest;
-use crate::test_bed::{HUBS, TestBed, emulator, ids};
+use crate::test_bed::{HUBS, AzureBed, emulator, ids};
 
 /// A flood takes the budget that the move leaves. At higher quotas, a busy machine slows the move enough to leave some.
 const QUOTA_FACTOR: u32 = 1;
@@ -26,7 +26,7 @@ fn not_found(mapping: v1::Mapping) -> v1::ReportRequest {
 impl MigrationTest {
     /// Evacuates the devices `member-` to the hub of the devices `other-`.
     async fn evacuating() -> Self {
-        let bed = TestBed::real_time(emulator().quota_factor(QUOTA_FACTOR), QUOTA_FACTOR).await;
+        let bed = AzureBed::real_time(emulator().quota_factor(QUOTA_FACTOR), QUOTA_FACTOR).await;
         bed.seed_and_assign("member-", HUBS[0], DEVICES).await;
         bed.seed_and_assign("other-", HUBS[1], DEVICES).await;
         bed.clock.advance(Duration::from_secs(300));

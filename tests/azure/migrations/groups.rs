@@ -10,7 +10,7 @@ use berth_tests::process::eventually;
 use serde_json::json;
 
 use super::MigrationTest;
-use crate::test_bed::{DPS, HUBS, SCOPE, TestBed, emulator};
+use crate::test_bed::{DPS, HUBS, SCOPE, AzureBed, emulator};
 
 const QUOTA_FACTOR: u32 = 100;
 const DEVICES: u32 = 12;
@@ -29,7 +29,7 @@ impl MigrationTest {
             let devices = Devices::new(&format!("{group}-"), DEVICES).group(*group).retries_ms(1_000, 2_000);
             emulator = emulator.devices(firmware(devices));
         }
-        let test = Self::new(TestBed::real_time(emulator, QUOTA_FACTOR).await);
+        let test = Self::new(AzureBed::real_time(emulator, QUOTA_FACTOR).await);
         test.wait_for_connected(0, DEVICES * groups.len() as u32).await;
         for group in groups {
             test.bed.assign(&format!("{group}-"), A, DEVICES).await;

@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 
 use super::{DEVICES, MigrationTest};
 use crate::KEY;
-use crate::test_bed::{DPS, HOOK_SECRET, HUBS, SCOPE, TestBed, emulator};
+use crate::test_bed::{DPS, HOOK_SECRET, HUBS, SCOPE, AzureBed, emulator};
 
 const A: &str = HUBS[0];
 const B: &str = HUBS[1];
@@ -27,13 +27,13 @@ fn link(config: &mut Config, hosts: &[&str]) {
 
 /// Starts with all devices enrolled and assigned under the host name `start`.
 async fn linked(hosts: &[&str], start: &str) -> MigrationTest {
-    let bed = TestBed::start(emulator().edit(|config| link(config, hosts))).await;
+    let bed = AzureBed::start(emulator().edit(|config| link(config, hosts))).await;
     bed.seed_and_assign("unit-", start, DEVICES).await;
     MigrationTest::new(bed)
 }
 
 /// Reads an enrollment with its keys, without the fields that DPS sets on each write.
-async fn read(bed: &TestBed, id: &str) -> Value {
+async fn read(bed: &AzureBed, id: &str) -> Value {
     let id = RegistrationId::new(id).unwrap();
     let mut enrollment = bed.dps.enrollment(&id).await.unwrap();
     enrollment.attestation.symmetric_key = bed.dps.attestation(&id).await.unwrap().symmetric_key;
@@ -43,7 +43,7 @@ async fn read(bed: &TestBed, id: &str) -> Value {
 }
 
 /// Replaces an enrollment with one that has `fields` and a known key. Returns the body.
-async fn replace(bed: &TestBed, id: &str, mut fields: Value) -> Value {
+async fn replace(bed: &AzureBed, id: &str, mut fields: Value) -> Value {
     fields["registrationId"] = json!(id);
     fields["attestation"]["type"] = json!("symmetricKey");
     fields["attestation"]["symmetricKey"] = json!({ "primaryKey": KEY, "secondaryKey": KEY });
@@ -103,7 +103,7 @@ async fn report_and_sweep_accept_device_names() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn hook_keeps_a_device_on_its_hub_and_endpoint() {
-    let bed = TestBed::start(emulator().edit(|config| link(config, &[A, B, B_DEVICE]))).await;
+    let bed = AzureBed::start(emulator().edit(|config| link(config, &[A, B, B_DEVICE]))).await;
     let address = HostName::new(&bed.azure.http_address().unwrap().to_string()).unwrap();
     let transport = Transport::new(Endpoints::public().plain_at(DPS.parse().unwrap(), address)).unwrap();
     let client = berth_azure::Client::new(transport, Arc::new(System::new()));
@@ -180,7 +180,7 @@ async fn old_devices_move_on_a_dps_that_refuses_the_new_api_version() {
         config.switches.dps_api_version_max = Some("2021-10-01".to_owned());
         link(config, &[A, B_DEVICE]);
     });
-    let mut test = MigrationTest::new(TestBed::start(emulator).await);
+    let mut test = MigrationTest::new(AzureBed::start(emulator).await);
     test.wait_for_connected(0, 10).await;
     test.bed.assign("sim-", A, 10).await;
     test.bed.run(Command::Advance { ms: 60_000 }).await;

@@ -9,7 +9,7 @@ use tempfile::NamedTempFile;
 use tokio::task::JoinHandle;
 
 use super::{DEVICES, MigrationTest};
-use crate::test_bed::{HUBS, TestBed, device, emulator, fail};
+use crate::test_bed::{HUBS, AzureBed, device, emulator, fail};
 
 /// The real time that the node gets after each step of the clock.
 const TICK: Duration = Duration::from_millis(100);
@@ -25,7 +25,7 @@ impl MigrationTest {
     /// Cuts over devices that register only when the test says so. The node does not advance the clock.
     async fn cut_over(devices: u32) -> Self {
         let mut test =
-            Self::new(TestBed::real_time(emulator().quota_factor(QUOTA_FACTOR), QUOTA_FACTOR).await);
+            Self::new(AzureBed::real_time(emulator().quota_factor(QUOTA_FACTOR), QUOTA_FACTOR).await);
         test.bed.seed_and_assign("unit-", HUBS[0], devices).await;
         test.bed.clock.advance(Duration::from_secs(300));
         test.evacuate().await;

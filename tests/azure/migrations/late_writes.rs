@@ -9,7 +9,7 @@ use berth_emulator::{Clock as _, Command};
 use berth_tests::process::eventually;
 
 use super::MigrationTest;
-use crate::test_bed::{DPS, HUBS, TestBed, emulator, fail, ids};
+use crate::test_bed::{DPS, HUBS, AzureBed, emulator, fail, ids};
 
 const SLEEPERS: u32 = 3;
 const BULK: &str = "dps.enrollment.bulk";
@@ -17,7 +17,7 @@ const BULK: &str = "dps.enrollment.bulk";
 impl MigrationTest {
     /// Starts with sleeping devices, whose enrollments have the form in which a handover leaves them.
     async fn with_static_enrollments() -> Self {
-        let bed = TestBed::real_time(emulator().quota_factor(100).late_writes(), 100).await;
+        let bed = AzureBed::real_time(emulator().quota_factor(100).late_writes(), 100).await;
         bed.seed_and_assign("unit-", HUBS[0], SLEEPERS).await;
         for id in ids("unit-", SLEEPERS).map(|id| id.parse().unwrap()) {
             let mut enrollment = bed.dps.enrollment(&id).await.unwrap();

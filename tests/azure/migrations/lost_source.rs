@@ -8,7 +8,7 @@ use berth_emulator::Command;
 use berth_tests::emulator::Devices;
 
 use super::MigrationTest;
-use crate::test_bed::{HOOK_SECRET, HUBS, SCOPE, TestBed, emulator, ids};
+use crate::test_bed::{HOOK_SECRET, HUBS, SCOPE, AzureBed, emulator, ids};
 
 const QUOTA_FACTOR: u32 = 100;
 
@@ -17,7 +17,7 @@ fn devices() -> u32 {
 }
 
 /// Makes the group `sims` use the node's allocation hook.
-async fn use_hook(bed: &TestBed) {
+async fn use_hook(bed: &AzureBed) {
     let id = EnrollmentGroupId::new("sims").unwrap();
     let mut group = bed.dps.group(&id).await.unwrap();
     group.attestation = bed.dps.group_attestation(&id).await.unwrap();
@@ -36,7 +36,7 @@ impl MigrationTest {
         let fleet =
             Devices::new("sim-", devices()).group(is_group.then_some("sims")).retries_ms(1_000, 3_000);
         let emulator = emulator().quota_factor(QUOTA_FACTOR).devices(fleet);
-        let test = Self::new(TestBed::real_time(emulator, QUOTA_FACTOR).await);
+        let test = Self::new(AzureBed::real_time(emulator, QUOTA_FACTOR).await);
         test.wait_for_connected(0, devices()).await;
         test.bed.assign("sim-", HUBS[0], devices()).await;
         if is_group {

@@ -7,7 +7,7 @@ use berth_client::v1;
 use berth_tests::emulator::Devices;
 
 use super::MigrationTest;
-use crate::test_bed::{HUBS, TestBed, emulator, fail, ids};
+use crate::test_bed::{HUBS, AzureBed, emulator, fail, ids};
 
 /// Starts a migration with the nudge in `ramp`, and waits until the simulated devices are on the target.
 async fn migrate_with_nudge(mode: v1::MigrationMode, ramp: v1::MigrationRamp) -> MigrationTest {
@@ -92,7 +92,7 @@ async fn handover_is_paced_by_target_registration_rate() {
     // An S1 hub of one unit.
     const PER_SECOND: f64 = 100.0 * FACTOR as f64 / 60.0;
     let emulator = emulator().quota_factor(FACTOR).devices(Devices::new("sim-", 80));
-    let mut test = MigrationTest::new(TestBed::real_time(emulator, FACTOR).await);
+    let mut test = MigrationTest::new(AzureBed::real_time(emulator, FACTOR).await);
     test.wait_for_connected(0, 80).await;
     test.bed.assign("sim-", HUBS[0], 80).await;
     let ramp = v1::MigrationRamp { nudge_method: "reprovision".to_owned(), ..Default::default() };

@@ -10,7 +10,7 @@ use berth_emulator::{Clock as _, Command, Config, Tier};
 use berth_tests::emulator::{Devices, EmulatorBuilder};
 
 use super::MigrationTest;
-use crate::test_bed::{DPS, HUBS, SCOPE, TestBed, device, fail, ids, realistic_emulator};
+use crate::test_bed::{DPS, HUBS, SCOPE, AzureBed, device, fail, ids, realistic_emulator};
 
 pub(super) const DEVICES: u32 = 300;
 /// The longest delay between two attempts of a simulated device.
@@ -29,7 +29,7 @@ impl MigrationTest {
 
     async fn with_large_hubs_of(emulator: EmulatorBuilder) -> Self {
         let emulator = emulator.edit(|config| config.hubs.iter_mut().for_each(|hub| hub.tier = Tier::S3));
-        let bed = TestBed::real_time(emulator, 1).await;
+        let bed = AzureBed::real_time(emulator, 1).await;
         for hub in [A, B] {
             bed.berth(&format!("hub update {hub} --tier S3")).await;
         }

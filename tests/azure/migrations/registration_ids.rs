@@ -12,7 +12,7 @@ use serde_json::json;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use super::MigrationTest;
-use crate::test_bed::{DPS, HOOK_SECRET, HUBS, SCOPE, TestBed, device, emulator, fail, ids};
+use crate::test_bed::{DPS, HOOK_SECRET, HUBS, SCOPE, AzureBed, device, emulator, fail, ids};
 
 /// Prefixes of device IDs and registration IDs: different, not a legal guess, swapped, and equal.
 const KINDS: [(&str, &str); 5] = [
@@ -41,7 +41,7 @@ async fn enrolled_with(level: u32, hub_attempts: u8) -> MigrationTest {
         emulator = emulator
             .devices(Devices::new(device, PER_KIND).registration_prefix(id).hub_attempts(hub_attempts));
     }
-    let bed = TestBed::real_time(emulator, 100).await.recreate_at_level(level).await;
+    let bed = AzureBed::real_time(emulator, 100).await.recreate_at_level(level).await;
     for hub in HUBS {
         bed.run(Command::QueryLag { hub: hub.to_owned(), ms: 0 }).await;
     }
@@ -56,7 +56,7 @@ async fn imported(level: u32) -> MigrationTest {
     test
 }
 
-async fn import(bed: &TestBed) -> berth_client::ImportTotals {
+async fn import(bed: &AzureBed) -> berth_client::ImportTotals {
     let (default_hub, default_scope) = (HUBS[0].to_owned(), SCOPE.to_owned());
     let rows = fleet().map(|(device_id, _)| v1::DeviceAssignment { device_id, ..Default::default() });
     let (sender, chunks) = tokio::sync::mpsc::channel(1);
@@ -66,24 +66,24 @@ async fn import(bed: &TestBed) -> berth_client::ImportTotals {
     bed.client.import(start, chunks, |_| ()).await.unwrap()
 }
 
-async fn drift_after_sweep(bed: &TestBed) -> Vec<(String, DriftClass)> {
+async fn drift_after_sweep(bed: &AzureBed) -> Vec<(String, DriftClass)> {
     let sweep = bed.sweep(v1::StartSweepRequest::default()).await;
     assert_eq!((sweep.state(), sweep.unverified), (v1::SweepState::Completed, 0), "{sweep:?}");
     drift(bed).await
 }
 
-async fn drift(bed: &TestBed) -> Vec<(String, DriftClass)> {
+async fn drift(bed: &AzureBed) -> Vec<(String, DriftClass)> {
     let drifts = bed.client.list_drift(v1::ListDriftRequest::default()).await.unwrap().drifts;
     drifts.iter().map(|drift| (drift.device_id.clone(), drift.class())).collect()
 }
 
-async fn report(bed: &TestBed, device: &str) -> ReportFinding {
+async fn report(bed: &AzureBed, device: &str) -> ReportFinding {
     let v1::Mapping { device_id, hub, epoch, .. } = bed.mapping(device).await;
     let observation = v1::HubObservation::NotFound.into();
     bed.client.report(v1::ReportRequest { device_id, hub, epoch, observation }).await.unwrap().finding()
 }
 
-async fn verified_report(bed: &TestBed, device: &str) -> ReportFinding {
+async fn verified_report(bed: &AzureBed, device: &str) -> ReportFinding {
     for _ in 0..300 {
         match report(bed, device).await {
             ReportFinding::NotVerified => tokio::time::sleep(Duration::from_millis(100)).await,
@@ -94,7 +94,7 @@ async fn verified_report(bed: &TestBed, device: &str) -> ReportFinding {
 }
 
 /// Calls the hook for a device whose enrollment allows only the first hub. Returns the HTTP status.
-async fn call_hook(bed: &TestBed, device: &str, id: &str) -> u16 {
+async fn call_hook(bed: &AzureBed, device: &str, id: &str) -> u16 {
     let body = json!({
         "individualEnrollment": { "registrationId": id, "deviceId": device },
         "deviceRuntimeContext": { "registrationId": id, "currentIotHubHostName": HUBS[0] },
@@ -115,7 +115,7 @@ async fn call_hook(bed: &TestBed, device: &str, id: &str) -> u16 {
     status
 }
 
-async fn assert_learned(bed: &TestBed) {
+async fn assert_learned(bed: &AzureBed) {
     for (device, id) in fleet() {
         assert_eq!(bed.mapping(&device).await.registration_id, id, "{device}");
     }
@@ -224,7 +224,7 @@ async fn second_enrollment_is_a_duplicate_until_the_first_is_deleted() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn sweep_adopts_seeded_devices() {
-    let bed = TestBed::start(emulator()).await;
+    let bed = AzureBed::start(emulator()).await;
     let (dps, hub, prefix) = (DPS.to_owned(), HUBS[0].to_owned(), "pump@".to_owned());
     let registration_prefix = Some("sn-".to_owned());
     bed.run(Command::Seed { dps, hub, prefix, registration_prefix, first: 7, count: 1 }).await;

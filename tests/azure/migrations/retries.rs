@@ -7,7 +7,7 @@ use berth_emulator::{Behaviour, Command};
 use berth_tests::emulator::Devices;
 
 use super::MigrationTest;
-use crate::test_bed::{HUBS, TestBed, emulator, fail};
+use crate::test_bed::{HUBS, AzureBed, emulator, fail};
 
 const DEVICE: &str = "sim-000000";
 /// Shorter than the interval between scheduled nudges, so that only a retry can meet it.
@@ -21,7 +21,7 @@ fn spec() -> v1::MigrationSpec {
 impl MigrationTest {
     async fn with_one_device() -> Self {
         let test = Self::new(
-            TestBed::real_time(emulator().quota_factor(100).devices(Devices::new("sim-", 1)), 100).await,
+            AzureBed::real_time(emulator().quota_factor(100).devices(Devices::new("sim-", 1)), 100).await,
         );
         test.wait_for_connected(0, 1).await;
         test.bed.assign("sim-", HUBS[0], 1).await;

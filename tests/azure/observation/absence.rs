@@ -9,12 +9,12 @@ use berth_proto::v1::ReportFinding::{Changed, Negative, NotVerified};
 use berth_proto::v1::{self, MappingStatus, MigrationPhase, NegativeKind};
 
 use super::{A, B};
-use crate::test_bed::{DPS, TestBed, device, ids};
+use crate::test_bed::{DPS, AzureBed, device, ids};
 
 const ID: &str = "unit-000000";
 
 /// Reports that the mapped hub lacks the device. Returns the kind of the answer, and its retry delay in seconds.
-async fn report(bed: &TestBed) -> (NegativeKind, i64) {
+async fn report(bed: &AzureBed) -> (NegativeKind, i64) {
     let response = bed.report_not_found(ID).await;
     let Some(v1::report_response::Result::Negative(negative)) = &response.result else {
         panic!("{response:?}")
@@ -22,8 +22,8 @@ async fn report(bed: &TestBed) -> (NegativeKind, i64) {
     (negative.kind(), response.retry_after.unwrap().seconds)
 }
 
-async fn with_instructed_member(lag_ms: u64) -> TestBed {
-    let bed = TestBed::with_individuals(1).await;
+async fn with_instructed_member(lag_ms: u64) -> AzureBed {
+    let bed = AzureBed::with_individuals(1).await;
     bed.run(Command::Lie { service: DPS.to_owned(), ms: lag_ms }).await;
     bed.berth(&format!("migrate create --from {A} --to {B} --automatic")).await;
     bed.await_instructed(1).await;
@@ -32,7 +32,7 @@ async fn with_instructed_member(lag_ms: u64) -> TestBed {
 
 #[tokio::test]
 async fn reports_retire_no_device_and_back_off() {
-    let bed = TestBed::with_individuals(1).await;
+    let bed = AzureBed::with_individuals(1).await;
     bed.delete_identities(&[ID.to_owned()], A).await;
     let first = bed.report_not_found(ID).await;
     assert_eq!((first.finding(), first.retry_after.unwrap().seconds), (NotVerified, 2), "DPS may lag");
@@ -99,7 +99,7 @@ async fn move_retires_a_scrapped_member_without_a_sweep() {
 
 #[tokio::test]
 async fn scrapped_member_blames_no_group() {
-    let bed = TestBed::with_unknown_group(1).await;
+    let bed = AzureBed::with_unknown_group(1).await;
     bed.seed("own-", A, 1).await;
     bed.finish_sweep().await;
     let id = "own-000000";
@@ -118,7 +118,7 @@ async fn scrapped_member_blames_no_group() {
 }
 
 /// Reports a member whose identity is gone, until the leader retires it.
-async fn report_until_retired(bed: TestBed, minutes_max: u32) {
+async fn report_until_retired(bed: AzureBed, minutes_max: u32) {
     bed.delete_identities(&[ID.to_owned()], A).await;
     report(&bed).await;
     // The app repeats its report, which first waits for a twin at the destination.
@@ -137,14 +137,14 @@ async fn leader_checks_an_instructed_member_that_apps_keep_missing() {
 
 #[tokio::test]
 async fn leader_checks_a_staged_member_that_apps_keep_missing() {
-    let bed = TestBed::with_individuals(1).await;
+    let bed = AzureBed::with_individuals(1).await;
     bed.berth(&format!("migrate create {ID} --to {B}")).await;
     report_until_retired(bed, 2).await;
 }
 
 #[tokio::test]
 async fn confirmed_absence_outlasts_ten_minutes_of_an_outage() {
-    let bed = TestBed::with_individuals(1).await;
+    let bed = AzureBed::with_individuals(1).await;
     bed.delete_identities(&[ID.to_owned()], A).await;
     let outage = async |out| {
         bed.run(Command::Outage { service: DPS.to_owned(), out }).await;
@@ -164,7 +164,7 @@ async fn confirmed_absence_outlasts_ten_minutes_of_an_outage() {
 
 #[tokio::test]
 async fn deleted_devices_leave_budget_for_a_moved_one() {
-    let bed = TestBed::with_individuals(61).await;
+    let bed = AzureBed::with_individuals(61).await;
     bed.berth(&format!("hub update {A} --tier s3 --units 1")).await;
     let deleted = Vec::from_iter(ids("unit-", 61).skip(1));
     bed.delete_identities(&deleted, A).await;
@@ -185,7 +185,7 @@ async fn deleted_devices_leave_budget_for_a_moved_one() {
 
 #[tokio::test]
 async fn identity_that_appears_late_is_not_gone_while_the_registry_has_no_budget() {
-    let bed = TestBed::with_individuals(41).await;
+    let bed = AzureBed::with_individuals(41).await;
     bed.berth(&format!("hub update {A} --tier s1 --units 1")).await;
     let all = Vec::from_iter(ids("unit-", 41));
     bed.delete_identities(&all, A).await;

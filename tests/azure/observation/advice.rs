@@ -3,11 +3,11 @@
 use berth_emulator::{Behaviour, Command};
 
 use super::{A, B};
-use crate::test_bed::{SCOPE, TestBed};
+use crate::test_bed::{SCOPE, AzureBed};
 
 #[tokio::test]
 async fn wrong_letter_case_is_fixed_by_removing_the_mapping() {
-    let bed = TestBed::realistic().await;
+    let bed = AzureBed::realistic().await;
     bed.seed("unit-", A, 1).await;
     bed.berth(&format!("device assign UNIT-000000 --hub {A} --scope {SCOPE}")).await;
     bed.finish_sweep().await;
@@ -28,7 +28,7 @@ async fn wrong_letter_case_is_fixed_by_removing_the_mapping() {
 
 #[tokio::test]
 async fn rejected_nudge_shows_its_method_and_status() {
-    let bed = TestBed::with_individuals(1).await;
+    let bed = AzureBed::with_individuals(1).await;
     bed.connect("unit-000000", A).await;
     bed.run(Command::Behave {
         device: "unit-000000".to_owned(),

@@ -9,13 +9,13 @@ use berth_tests::process::eventually;
 
 use super::{A, B};
 use crate::app::{Answer, Operation};
-use crate::test_bed::{DPS, HUBS, SCOPE, TestBed, fail, ids};
+use crate::test_bed::{DPS, HUBS, SCOPE, AzureBed, fail, ids};
 
 const ID: &str = "unit-000000";
 
 /// Starts with devices of DPS that were imported without their scope.
-async fn with_imported(count: u32, registration_prefix: &str) -> TestBed {
-    let bed = TestBed::realistic().await;
+async fn with_imported(count: u32, registration_prefix: &str) -> AzureBed {
+    let bed = AzureBed::realistic().await;
     bed.run(Command::Seed {
         dps: DPS.to_owned(),
         hub: A.to_owned(),
@@ -30,13 +30,13 @@ async fn with_imported(count: u32, registration_prefix: &str) -> TestBed {
 }
 
 /// Starts with imported devices of which Azure has no trace.
-async fn with_deleted(count: u32) -> TestBed {
-    let bed = TestBed::realistic().await;
+async fn with_deleted(count: u32) -> AzureBed {
+    let bed = AzureBed::realistic().await;
     import(&bed, count).await;
     bed
 }
 
-async fn import(bed: &TestBed, count: u32) {
+async fn import(bed: &AzureBed, count: u32) {
     let path = bed.dir.path().join("fleet.csv");
     let rows = String::from_iter(ids("unit-", count).map(|id| format!("{id},{A}\n")));
     std::fs::write(&path, format!("device_id,hub\n{rows}")).unwrap();
@@ -44,7 +44,7 @@ async fn import(bed: &TestBed, count: u32) {
     bed.pass_minutes(1, 60).await;
 }
 
-async fn set_outage(bed: &TestBed, service: &str, out: bool) {
+async fn set_outage(bed: &AzureBed, service: &str, out: bool) {
     bed.run(Command::Outage { service: service.to_owned(), out }).await;
 }
 
@@ -100,7 +100,7 @@ async fn deleted_identity_is_final_within_ten_seconds() {
 
 #[tokio::test]
 async fn report_stands_for_a_hub_without_a_credential() {
-    let bed = TestBed::realistic().await.without_hub_credentials().await;
+    let bed = AzureBed::realistic().await.without_hub_credentials().await;
     bed.seed_and_assign("unit-", A, 1).await;
     bed.pass_minutes(2, 60).await;
     bed.delete_identities(&[ID.to_owned()], A).await;
@@ -124,7 +124,7 @@ async fn refused_dps_key_proves_no_absence() {
 
 #[tokio::test]
 async fn absence_that_only_reports_show_is_cached_briefly() {
-    let bed = TestBed::realistic().await.without_hub_credentials().await;
+    let bed = AzureBed::realistic().await.without_hub_credentials().await;
     bed.seed_and_assign("unit-", A, 1).await;
     for _ in 0..6 {
         bed.pass_minutes(2, 60).await;
@@ -162,7 +162,7 @@ async fn failing_hub_prevents_a_proof_until_it_is_marked_offline() {
 
 #[tokio::test]
 async fn identity_at_an_unlinked_hub_prevents_a_proof() {
-    let bed = TestBed::with_individuals(1).await;
+    let bed = AzureBed::with_individuals(1).await;
     bed.delete_identities(&[ID.to_owned()], A).await;
     bed.dps.delete_registration(&ID.parse().unwrap(), &IfMatch::Any).await.unwrap();
     bed.create_identities(&[ID.to_owned()], HUBS[2]).await;
@@ -171,7 +171,7 @@ async fn identity_at_an_unlinked_hub_prevents_a_proof() {
 
 #[tokio::test]
 async fn device_that_never_had_a_hub_is_awaited_while_dps_is_down() {
-    let bed = TestBed::realistic().await;
+    let bed = AzureBed::realistic().await;
     bed.berth(&format!("device assign {ID} --scope {SCOPE}")).await;
     bed.seed("unit-", A, 1).await;
     bed.connect(ID, A).await;

@@ -5,8 +5,8 @@ use super::*;
 const BOXED: &str = "boxed";
 
 /// Empties the first hub, and returns the advice for the boxed device.
-async fn empty_hub(command: &str) -> (TestBed, String) {
-    let bed = TestBed::with_individuals(1).await;
+async fn empty_hub(command: &str) -> (AzureBed, String) {
+    let bed = AzureBed::with_individuals(1).await;
     let mut enrollment =
         dps::IndividualEnrollment::new(BOXED.parse().unwrap(), dps::Attestation::symmetric_made_by_dps());
     enrollment.iot_hubs = Some(vec![A.parse().unwrap()]);
@@ -18,7 +18,7 @@ async fn empty_hub(command: &str) -> (TestBed, String) {
     (bed, advice)
 }
 
-async fn assert_redirected(bed: TestBed) {
+async fn assert_redirected(bed: AzureBed) {
     bed.within(5, async || bed.enrolled_hub(BOXED).await == B).await;
     bed.pass_minutes(16, 60).await;
     bed.within(5, async || bed.json("migrate status 2").await["phase"] == "COMPLETED").await;

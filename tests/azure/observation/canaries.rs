@@ -4,11 +4,11 @@ use berth_emulator::Command;
 use berth_proto::v1::MigrationPhase;
 
 use super::{A, B};
-use crate::test_bed::{TestBed, fail, ids};
+use crate::test_bed::{AzureBed, fail, ids};
 
 /// Moves two connected devices in two waves. The first has registered at the target, and has not connected.
-async fn with_silent_canary(flags: &str) -> (TestBed, String) {
-    let bed = TestBed::with_individuals(2).await;
+async fn with_silent_canary(flags: &str) -> (AzureBed, String) {
+    let bed = AzureBed::with_individuals(2).await;
     for id in ids("unit-", 2) {
         bed.connect(&id, A).await;
     }
@@ -17,7 +17,7 @@ async fn with_silent_canary(flags: &str) -> (TestBed, String) {
     (bed, canary)
 }
 
-async fn register_next(bed: &TestBed) -> String {
+async fn register_next(bed: &AzureBed) -> String {
     let instructed = async || bed.first_migration().await.members.unwrap_or_default().instructed;
     bed.within(5, async || instructed().await == 1).await;
     let members = bed.berth("migrate members 1 --phase instructed").await;
@@ -27,7 +27,7 @@ async fn register_next(bed: &TestBed) -> String {
     id
 }
 
-async fn is_released(bed: &TestBed) -> bool {
+async fn is_released(bed: &AzureBed) -> bool {
     bed.first_migration().await.waves[1].released
 }
 
@@ -90,7 +90,7 @@ async fn outage_of_the_target_does_not_end_the_hold() {
 #[tokio::test]
 async fn sleepers_leave_the_trial_of_a_disconnect_to_a_canary() {
     let connected = "unit-000008";
-    let bed = TestBed::with_individuals(9).await;
+    let bed = AzureBed::with_individuals(9).await;
     bed.connect(connected, A).await;
     bed.berth(&format!("migrate create --from {A} --to {B} --automatic --disconnect 60s")).await;
     let tried = std::cell::RefCell::new(std::collections::BTreeSet::new());

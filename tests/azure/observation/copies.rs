@@ -11,24 +11,24 @@ fn unit() -> [String; 1] {
 }
 
 /// Starts with a device on the first hub, and its copy on the second.
-async fn with_copy() -> TestBed {
-    let bed = TestBed::with_individuals(1).await;
+async fn with_copy() -> AzureBed {
+    let bed = AzureBed::with_individuals(1).await;
     bed.create_identities(&unit(), B).await;
     bed
 }
 
-async fn evacuate(bed: &TestBed) {
+async fn evacuate(bed: &AzureBed) {
     bed.berth(&format!("evacuate {A} --to {B} --source-lost --reason outage")).await;
     bed.pass_minutes(2, 5).await;
 }
 
-async fn assert_swept(bed: &TestBed, hub: &str, status: MappingStatus) {
+async fn assert_swept(bed: &AzureBed, hub: &str, status: MappingStatus) {
     bed.finish_sweep().await;
     let mapping = bed.mapping(UNIT).await;
     assert_eq!((mapping.hub.as_str(), mapping.status()), (hub, status));
 }
 
-async fn retired_at_standby() -> TestBed {
+async fn retired_at_standby() -> AzureBed {
     let bed = with_copy().await;
     bed.decommission(UNIT, A).await;
     assert_swept(&bed, A, Unassigned).await;
@@ -66,7 +66,7 @@ async fn connection_at_the_standby_revives_a_retired_device() {
 
 #[tokio::test]
 async fn restored_hub_revives_a_device_that_had_moved_there() {
-    let bed = TestBed::with_individuals(1).await;
+    let bed = AzureBed::with_individuals(1).await;
     bed.berth(&format!("migrate create {UNIT} --to {B} --automatic")).await;
     bed.place_all(&unit(), B).await;
     bed.reach(v1::MigrationPhase::Completed).await;
@@ -172,7 +172,7 @@ async fn printed_command_maps_a_member_that_has_fallen_back() {
 }
 
 /// Evacuates a member that has no record and connects to its copy. The source then opens again.
-async fn evacuated_to_copy() -> TestBed {
+async fn evacuated_to_copy() -> AzureBed {
     let bed = with_copy().await;
     bed.delete_record(UNIT).await;
     evacuate(&bed).await;
@@ -181,7 +181,7 @@ async fn evacuated_to_copy() -> TestBed {
     bed
 }
 
-async fn assert_rollback_waits(bed: &TestBed) {
+async fn assert_rollback_waits(bed: &AzureBed) {
     bed.pass_minutes(1, 5).await;
     let status = bed.berth("migrate status 1").await;
     assert!(status.contains("0 of 1 returned"), "{status}");

@@ -8,12 +8,12 @@ use berth_emulator::Clock as _;
 use berth_proto::v1::MigrationPhase;
 
 use super::{A, B};
-use crate::test_bed::{HUBS, TestBed, ids};
+use crate::test_bed::{HUBS, AzureBed, ids};
 use crate::{KEY, OTHER_KEY};
 
 #[tokio::test]
 async fn copies_of_enrollments_in_a_second_scope_cost_few_calls() {
-    let bed = TestBed::realistic().await;
+    let bed = AzureBed::realistic().await;
     bed.seed("unit-", A, 2_000).await;
     bed.finish_sweep().await;
     bed.add_second_scope().await;
@@ -42,8 +42,8 @@ async fn copies_of_enrollments_in_a_second_scope_cost_few_calls() {
 }
 
 /// Leaves 200 stragglers, and checks the cost of their 31st day. One of them then registers.
-async fn watch_old_stragglers(mode: &str) -> TestBed {
-    let bed = TestBed::with_individuals(200).await;
+async fn watch_old_stragglers(mode: &str) -> AzureBed {
+    let bed = AzureBed::with_individuals(200).await;
     bed.berth(&format!("migrate create --from {A} --to {B} --automatic {mode}")).await;
     bed.pass_minutes(5, 2).await;
     bed.berth("migrate complete 1 --stragglers 200").await;
@@ -77,7 +77,7 @@ async fn old_stragglers_of_a_cut_over_cost_few_calls() {
 
 #[tokio::test]
 async fn staged_move_of_a_group_that_excludes_the_target_costs_few_calls() {
-    let bed = TestBed::with_group(1_000).await;
+    let bed = AzureBed::with_group(1_000).await;
     let mut group = bed.dps.group(&"meters".parse().unwrap()).await.unwrap();
     group.iot_hubs = Some(vec![A.parse().unwrap(), HUBS[2].parse().unwrap()]);
     group.allocation_policy = Some(berth_azure::dps::AllocationPolicy::Hashed);

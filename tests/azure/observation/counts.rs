@@ -4,15 +4,15 @@ use berth_azure::IfMatch;
 use berth_proto::v1::{self, ReportFinding};
 
 use super::{A, B, fleet_size, some};
-use crate::test_bed::{TestBed, fail, ids};
+use crate::test_bed::{AzureBed, fail, ids};
 
-fn count_sweeps(bed: &TestBed) -> u64 {
+fn count_sweeps(bed: &AzureBed) -> u64 {
     bed.count_calls("dps.group.query")
 }
 
 #[tokio::test]
 async fn early_sweep_finds_a_group_that_has_moved() {
-    let bed = TestBed::with_unknown_group(fleet_size()).await.scheduled().await;
+    let bed = AzureBed::with_unknown_group(fleet_size()).await.scheduled().await;
     let before = bed.count_calls("dps.");
     bed.point_at(B).await;
     bed.place_all(&some(2_000), B).await;
@@ -28,7 +28,7 @@ async fn early_sweep_finds_a_group_that_has_moved() {
 
 #[tokio::test]
 async fn early_sweep_finds_the_new_members_of_a_group() {
-    let bed = TestBed::with_unknown_group(fleet_size()).await.scheduled().await;
+    let bed = AzureBed::with_unknown_group(fleet_size()).await.scheduled().await;
     let before = bed.count_calls("dps.");
     let new = Vec::from_iter(ids("new-", fleet_size() / 10));
     bed.register_in_group(&new).await;
@@ -41,7 +41,7 @@ async fn early_sweep_finds_the_new_members_of_a_group() {
 
 #[tokio::test]
 async fn early_sweep_finds_individual_devices_that_have_moved() {
-    let bed = TestBed::with_individuals(fleet_size()).await.scheduled().await;
+    let bed = AzureBed::with_individuals(fleet_size()).await.scheduled().await;
     bed.place_all(&some(400), B).await;
     println!(
         "moved individuals: {:.1} minutes",
@@ -52,7 +52,7 @@ async fn early_sweep_finds_individual_devices_that_have_moved() {
 
 #[tokio::test]
 async fn early_sweep_finds_deleted_identities() {
-    let bed = TestBed::with_individuals(fleet_size()).await.scheduled().await;
+    let bed = AzureBed::with_individuals(fleet_size()).await.scheduled().await;
     bed.delete_identities(&some(400), A).await;
     println!(
         "deleted identities: {:.1} minutes",
@@ -63,7 +63,7 @@ async fn early_sweep_finds_deleted_identities() {
 
 #[tokio::test]
 async fn early_sweep_finds_new_devices() {
-    let bed = TestBed::with_individuals(fleet_size()).await.scheduled().await;
+    let bed = AzureBed::with_individuals(fleet_size()).await.scheduled().await;
     bed.seed("new-", B, fleet_size() / 10).await;
     let new = Vec::from_iter(ids("new-", fleet_size() / 10));
     println!("new individuals: {:.1} minutes", bed.within(45, async || bed.are_at(&new, Some(B))).await);
@@ -72,7 +72,7 @@ async fn early_sweep_finds_new_devices() {
 
 #[tokio::test]
 async fn leftovers_start_no_early_sweep() {
-    let bed = TestBed::with_unknown_group(fleet_size()).await;
+    let bed = AzureBed::with_unknown_group(fleet_size()).await;
     bed.create_identities(&some(2_000), B).await;
     let bed = bed.scheduled().await;
     let queries = bed.count_calls("hub.query");
@@ -84,7 +84,7 @@ async fn leftovers_start_no_early_sweep() {
 
 #[tokio::test]
 async fn count_that_is_always_wrong_starts_few_sweeps() {
-    let bed = TestBed::with_unknown_group(10).await.scheduled().await;
+    let bed = AzureBed::with_unknown_group(10).await.scheduled().await;
     bed.run(fail("hub.query", 200, Some(r#"[{"total": 99}]"#), 1_000_000)).await;
     bed.pass_minutes(23 * 60, 300).await;
     println!("wrong count: {} early sweeps", count_sweeps(&bed) - 1);
@@ -94,7 +94,7 @@ async fn count_that_is_always_wrong_starts_few_sweeps() {
 
 #[tokio::test]
 async fn second_sweep_reads_no_leftover() {
-    let bed = TestBed::with_unknown_group(fleet_size()).await;
+    let bed = AzureBed::with_unknown_group(fleet_size()).await;
     bed.create_identities(&Vec::from_iter(ids("unit-", fleet_size() * 11 / 20)), B).await;
     let first = bed.finish_sweep().await;
     let reads = || bed.count_calls("dps.registration.get") + bed.count_calls("hub.identity.get");
@@ -106,7 +106,7 @@ async fn second_sweep_reads_no_leftover() {
 
 #[tokio::test]
 async fn sweep_completes_after_a_group_was_deleted() {
-    let bed = TestBed::with_unknown_group(200).await;
+    let bed = AzureBed::with_unknown_group(200).await;
     bed.seed("other-", B, 10).await;
     bed.finish_sweep().await;
     bed.dps
@@ -119,7 +119,7 @@ async fn sweep_completes_after_a_group_was_deleted() {
 
 #[tokio::test]
 async fn each_event_of_a_move_costs_one_call() {
-    let bed = TestBed::with_individuals(25).await;
+    let bed = AzureBed::with_individuals(25).await;
     let devices = Vec::from_iter(ids("unit-", 25));
     bed.place_all(&devices, B).await;
     let before = bed.count_calls("dps.");
@@ -134,7 +134,7 @@ async fn each_event_of_a_move_costs_one_call() {
 
 #[tokio::test]
 async fn early_sweep_runs_beside_an_open_migration() {
-    let bed = TestBed::with_individuals(fleet_size()).await.scheduled().await;
+    let bed = AzureBed::with_individuals(fleet_size()).await.scheduled().await;
     bed.berth(&format!("migrate create unit-000001 --to {B} --automatic")).await;
     bed.place_all(&some(400), B).await;
     bed.within(45, async || bed.are_at(&some(400), Some(B))).await;
@@ -143,7 +143,7 @@ async fn early_sweep_runs_beside_an_open_migration() {
 
 #[tokio::test]
 async fn unmanaged_identities_delay_no_early_sweep() {
-    let bed = TestBed::with_individuals(100).await.scheduled().await;
+    let bed = AzureBed::with_individuals(100).await.scheduled().await;
     // Some appear between a listing and the count that follows it.
     for id in ids("other-", 180) {
         bed.create_identities(&[id], A).await;

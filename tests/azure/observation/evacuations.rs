@@ -3,9 +3,9 @@
 use berth_emulator::Command;
 
 use super::{A, B, fleet_size};
-use crate::test_bed::{SCOPE, TestBed};
+use crate::test_bed::{SCOPE, AzureBed};
 
-async fn lose_hub(bed: &TestBed) {
+async fn lose_hub(bed: &AzureBed) {
     bed.run(Command::Outage { service: A.to_owned(), out: true }).await;
     bed.berth(&format!("hub offline {A}")).await;
     bed.berth(&format!("evacuate {A} --to {B} --source-lost --reason outage")).await;
@@ -14,7 +14,7 @@ async fn lose_hub(bed: &TestBed) {
 #[tokio::test]
 async fn printed_command_frees_the_unknown_devices() {
     let count = fleet_size() / 20;
-    let bed = TestBed::with_unknown_group(count + 15).await;
+    let bed = AzureBed::with_unknown_group(count + 15).await;
     bed.assign("unit-", A, count).await;
     bed.seed("single-", A, 5).await;
     bed.point_at(B).await;
@@ -35,7 +35,7 @@ async fn printed_command_frees_the_unknown_devices() {
 
 #[tokio::test]
 async fn sweep_leaves_an_evacuation_its_pace() {
-    let bed = TestBed::with_individuals(fleet_size().max(2_000)).await;
+    let bed = AzureBed::with_individuals(fleet_size().max(2_000)).await;
     lose_hub(&bed).await;
     let pace = async || {
         let work =

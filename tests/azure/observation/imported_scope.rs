@@ -5,7 +5,7 @@ use super::*;
 const TILL: &str = "till-000000";
 const ADOPT_ALL: &str = "reconcile resolve --class orphan --adopt";
 
-async fn import_till(bed: &TestBed) {
+async fn import_till(bed: &AzureBed) {
     bed.create_identities(&[TILL.to_owned()], A).await;
     let path = bed.dir.path().join("ids.txt");
     std::fs::write(&path, TILL).unwrap();
@@ -16,7 +16,7 @@ async fn import_till(bed: &TestBed) {
 
 #[tokio::test]
 async fn adoption_removes_the_scope_and_undo_restores_it() {
-    let bed = TestBed::with_individuals(2).await;
+    let bed = AzureBed::with_individuals(2).await;
     import_till(&bed).await;
     bed.berth(&format!("{ADOPT_ALL} --actor anna")).await;
     bed.finish_sweep().await;
@@ -30,7 +30,7 @@ async fn adoption_removes_the_scope_and_undo_restores_it() {
 
 #[tokio::test]
 async fn scope_with_a_group_needs_the_device_id() {
-    let bed = TestBed::with_group(2).await;
+    let bed = AzureBed::with_group(2).await;
     import_till(&bed).await;
     let (_, output) = bed.try_berth(ADOPT_ALL).await;
     assert_eq!(bed.mapping(TILL).await.scope, SCOPE);
@@ -41,7 +41,7 @@ async fn scope_with_a_group_needs_the_device_id() {
 
 #[tokio::test]
 async fn device_that_has_since_been_enrolled_keeps_its_scope() {
-    let bed = TestBed::with_individuals(2).await;
+    let bed = AzureBed::with_individuals(2).await;
     import_till(&bed).await;
     let enrollment =
         dps::IndividualEnrollment::new(TILL.parse().unwrap(), dps::Attestation::symmetric_made_by_dps());
@@ -53,7 +53,7 @@ async fn device_that_has_since_been_enrolled_keeps_its_scope() {
 
 #[tokio::test]
 async fn removal_needs_feature_level_10() {
-    let bed = TestBed::realistic().await.recreate_at_level(9).await;
+    let bed = AzureBed::realistic().await.recreate_at_level(9).await;
     import_till(&bed).await;
     assert!(bed.try_berth(ADOPT_ALL).await.1.contains("feature level 10"));
     assert_eq!(bed.mapping(TILL).await.scope, SCOPE);
@@ -62,7 +62,7 @@ async fn removal_needs_feature_level_10() {
 
 #[tokio::test]
 async fn handover_follows_a_device_that_does_not_use_its_enrollment() {
-    let bed = TestBed::with_individuals(1).await;
+    let bed = AzureBed::with_individuals(1).await;
     let devices = Vec::from_iter(ids("unit-", 1));
     bed.delete_record(&devices[0]).await;
     bed.create_identities(&devices, B).await;

@@ -4,17 +4,17 @@ use super::*;
 
 const UNIT: &str = "unit-000000";
 
-fn count_reads(bed: &TestBed) -> u64 {
+fn count_reads(bed: &AzureBed) -> u64 {
     bed.count_calls("dps.registration.get") + bed.count_calls("dps.enrollment.get")
 }
 
-async fn set_lag(bed: &TestBed, ms: u64) {
+async fn set_lag(bed: &AzureBed, ms: u64) {
     bed.run(Command::Lie { service: DPS.to_owned(), ms }).await;
 }
 
 /// Starts with a member that has just had its turn, and now rests for over five minutes.
-async fn with_resting_member() -> TestBed {
-    let bed = TestBed::with_individuals(1).await;
+async fn with_resting_member() -> AzureBed {
+    let bed = AzureBed::with_individuals(1).await;
     bed.berth(&format!("migrate create --from {A} --to {B} --automatic")).await;
     bed.await_instructed(1).await;
     bed.pass_minutes(50, 300).await;
@@ -26,7 +26,7 @@ async fn with_resting_member() -> TestBed {
 }
 
 /// Moves the device, and waits for the read of DPS that its connection causes.
-async fn move_unseen(bed: &TestBed) {
+async fn move_unseen(bed: &AzureBed) {
     set_lag(bed, 600_000).await;
     let before = count_reads(bed);
     bed.place_all(&[UNIT.to_owned()], B).await;

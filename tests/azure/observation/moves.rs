@@ -5,11 +5,11 @@ use berth_proto::v1::{MigrationPhase, ReportFinding};
 use berth_tests::emulator::Devices;
 
 use super::{A, B, fleet_size, some};
-use crate::test_bed::{SCOPE, TestBed, fail, ids, realistic_emulator};
+use crate::test_bed::{SCOPE, AzureBed, fail, ids, realistic_emulator};
 
 /// Starts a handover of a pointed group, whose second wave waits for the operator.
-async fn with_canary() -> TestBed {
-    let bed = TestBed::with_group(fleet_size()).await;
+async fn with_canary() -> AzureBed {
+    let bed = AzureBed::with_group(fleet_size()).await;
     bed.point_at(B).await;
     bed.berth(&format!("migrate create --from {A} --to {B} --wave 2 --wave rest --nudge reprovision")).await;
     bed.berth("migrate stage 1").await;
@@ -20,7 +20,7 @@ async fn with_canary() -> TestBed {
 }
 
 /// Starts a handover without a nudge, and waits until all members are instructed.
-async fn instruct_all(bed: &TestBed) {
+async fn instruct_all(bed: &AzureBed) {
     bed.berth(&format!("migrate create --from {A} --to {B} --automatic")).await;
     bed.reach(MigrationPhase::Moving).await;
     bed.within(30, async || bed.first_migration().await.members.unwrap().staged == 0).await;
@@ -63,7 +63,7 @@ async fn forced_rollback_counts_the_members_at_the_target() {
 #[tokio::test]
 async fn lookups_follow_stragglers_although_the_scope_enforces() {
     let count = fleet_size() / 20;
-    let bed = TestBed::with_individuals(count).await;
+    let bed = AzureBed::with_individuals(count).await;
     bed.berth(&format!("scope update {SCOPE} --repair enforce")).await;
     instruct_all(&bed).await;
     bed.berth(&format!("migrate complete 1 --stragglers {count}")).await;
@@ -81,7 +81,7 @@ async fn lookups_follow_stragglers_although_the_scope_enforces() {
 #[tokio::test]
 async fn later_registration_overrides_a_confirmed_cut_over() {
     for completes in [false, true] {
-        let bed = TestBed::with_individuals(1).await;
+        let bed = AzureBed::with_individuals(1).await;
         let devices = Vec::from_iter(ids("unit-", 1));
         bed.berth(&format!("migrate create --from {A} --to {B} --automatic --cut-over")).await;
         bed.reach(MigrationPhase::Settling).await;
@@ -100,7 +100,7 @@ async fn later_registration_overrides_a_confirmed_cut_over() {
 
 #[tokio::test]
 async fn member_that_is_enrolled_late_starts_within_five_minutes() {
-    let bed = TestBed::realistic().await;
+    let bed = AzureBed::realistic().await;
     bed.assign("unit-", A, 1).await;
     bed.berth(&format!("migrate create --from {A} --to {B} --automatic")).await;
     bed.pass_minutes(30, 20).await;
@@ -112,7 +112,7 @@ async fn member_that_is_enrolled_late_starts_within_five_minutes() {
 #[tokio::test]
 async fn answered_nudges_confirm_a_move_that_queries_hide() {
     let fleet = Devices::new("unit-", 150).spread_ms(60_000);
-    let bed = TestBed::real_time(realistic_emulator().devices(fleet), 1).await;
+    let bed = AzureBed::real_time(realistic_emulator().devices(fleet), 1).await;
     bed.within(10, async || bed.run(Command::Status).await["hubs"][0]["connected"] == 150).await;
     bed.assign("unit-", A, 150).await;
     bed.run(Command::QueryLag { hub: B.to_owned(), ms: 1_800_000 }).await;
@@ -125,7 +125,7 @@ async fn answered_nudges_confirm_a_move_that_queries_hide() {
 /// Checks the DPS calls a day for a group whose members have slept for a day.
 async fn assert_sleep_is_cheap(refuses_queries: bool) {
     let members = fleet_size() / 20;
-    let bed = TestBed::with_group(members).await;
+    let bed = AzureBed::with_group(members).await;
     bed.point_at(B).await;
     if refuses_queries {
         bed.run(fail("hub.query", 403, None, 1_000_000)).await;

@@ -6,18 +6,18 @@ use berth_emulator::Clock as _;
 use berth_proto::v1::{self, HubObservation, ReportFinding};
 
 use super::{A, B};
-use crate::test_bed::{TestBed, ids};
+use crate::test_bed::{AzureBed, ids};
 
 const ID: &str = "unit-000000";
 const READS: &str = "dps.registration.get";
 
-async fn with_spare_budget(count: u32) -> TestBed {
-    let bed = TestBed::with_individuals(count).await;
+async fn with_spare_budget(count: u32) -> AzureBed {
+    let bed = AzureBed::with_individuals(count).await;
     bed.clock.advance(Duration::from_secs(10));
     bed
 }
 
-async fn report(bed: &TestBed, id: &str, seen: HubObservation) -> ReportFinding {
+async fn report(bed: &AzureBed, id: &str, seen: HubObservation) -> ReportFinding {
     let v1::Mapping { hub, epoch, .. } = bed.mapping(id).await;
     let request = v1::ReportRequest { device_id: id.to_owned(), hub, epoch, observation: seen.into() };
     bed.client.report(request).await.unwrap().finding()

@@ -6,7 +6,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use super::*;
 use crate::test_bed::HOOK_SECRET;
 
-impl TestBed {
+impl AzureBed {
     /// Calls the hook as DPS does, and offers only the first hub.
     async fn call_hook(&self, id: &str, current_hub: Option<&str>) {
         let body = json!({
@@ -46,7 +46,7 @@ impl TestBed {
 
 #[tokio::test]
 async fn first_registration_costs_one_dps_read() {
-    let bed = TestBed::realistic().await;
+    let bed = AzureBed::realistic().await;
     let hold = bed.clock.hold();
     let devices = bed.onboard(60).await;
     let minutes = bed.within(1, async || bed.are_at(&devices, Some(A))).await;
@@ -58,7 +58,7 @@ async fn first_registration_costs_one_dps_read() {
 
 #[tokio::test]
 async fn checks_wait_behind_a_backlog_of_registrations() {
-    let bed = TestBed::with_unknown_group(1).await;
+    let bed = AzureBed::with_unknown_group(1).await;
     let hold = bed.clock.hold();
     bed.run(Command::Assigning { dps: DPS.to_owned(), ms: 40_000 }).await;
     let devices = Vec::from_iter(ids("new-", 40));
@@ -77,7 +77,7 @@ async fn checks_wait_behind_a_backlog_of_registrations() {
 
 #[tokio::test]
 async fn early_lookup_spares_the_registry() {
-    let bed = TestBed::realistic().await;
+    let bed = AzureBed::realistic().await;
     bed.onboard(1).await;
     assert!(bed.berth("lookup unit-000000").await.contains(A));
     assert_eq!(bed.count_calls("hub.identity"), 0);
@@ -86,7 +86,7 @@ async fn early_lookup_spares_the_registry() {
 
 #[tokio::test]
 async fn report_after_a_confirmation_reads_the_registry() {
-    let bed = TestBed::realistic().await;
+    let bed = AzureBed::realistic().await;
     let devices = bed.onboard(1).await;
     bed.within(1, async || bed.are_at(&devices, Some(A))).await;
     bed.set_identities(&devices, DeviceStatus::Disabled).await;
@@ -97,7 +97,7 @@ async fn report_after_a_confirmation_reads_the_registry() {
 
 #[tokio::test]
 async fn device_with_a_current_hub_stays_revoked() {
-    let bed = TestBed::realistic().await;
+    let bed = AzureBed::realistic().await;
     bed.seed("unit-", A, 2).await;
     let devices = Vec::from_iter(ids("unit-", 2));
     bed.set_identities(&devices, DeviceStatus::Disabled).await;
@@ -114,7 +114,7 @@ async fn device_with_a_current_hub_stays_revoked() {
 
 #[tokio::test]
 async fn new_leader_confirms_placements_by_their_identities() {
-    let bed = TestBed::realistic().await;
+    let bed = AzureBed::realistic().await;
     bed.run(Command::Outage { service: DPS.to_owned(), out: true }).await;
     let devices = bed.onboard(10).await;
     bed.set_identities(&devices[..1], DeviceStatus::Disabled).await;
@@ -128,7 +128,7 @@ async fn new_leader_confirms_placements_by_their_identities() {
 
 #[tokio::test]
 async fn unfinished_registration_is_checked_for_an_hour_and_is_no_drift() {
-    let bed = TestBed::realistic().await;
+    let bed = AzureBed::realistic().await;
     bed.call_hook("unit-000000", None).await;
     bed.pass_minutes(80, 240).await;
     let reads = bed.count_calls("dps.");

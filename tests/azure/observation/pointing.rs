@@ -9,7 +9,7 @@ use serde_json::json;
 
 use super::{A, B, fleet_size, printed_commands};
 use crate::KEY;
-use crate::test_bed::{DPS, HUBS, SCOPE, TestBed, realistic_emulator};
+use crate::test_bed::{DPS, HUBS, SCOPE, AzureBed, realistic_emulator};
 
 const C: &str = HUBS[2];
 
@@ -22,7 +22,7 @@ fn assert_ends_with_command(output: &str, hub: &str) {
 
 #[tokio::test]
 async fn plan_counts_the_other_devices_and_ends_with_the_command() {
-    let bed = TestBed::with_group(20).await;
+    let bed = AzureBed::with_group(20).await;
     let plan = bed.berth(&format!("migrate plan unit-000000 unit-000001 --to {B}")).await;
     assert!(
         plan.contains("and 18 devices outside this move") && plan.contains(&format!("--iot-hubs {A} ")),
@@ -35,7 +35,7 @@ async fn plan_counts_the_other_devices_and_ends_with_the_command() {
 
 #[tokio::test]
 async fn blocked_move_counts_the_other_devices_beside_each_command() {
-    let bed = TestBed::with_group(20).await;
+    let bed = AzureBed::with_group(20).await;
     bed.berth(&format!("migrate create unit-000000 unit-000001 --to {B} --automatic")).await;
     for line in ["migrate status 1", "migrate members 1 --json"] {
         bed.within(2, async || bed.try_berth(line).await.1.contains("redirects 18 devices outside")).await;
@@ -45,7 +45,7 @@ async fn blocked_move_counts_the_other_devices_beside_each_command() {
 
 #[tokio::test]
 async fn plan_points_no_group_for_the_record_of_another_device() {
-    let bed = TestBed::with_group(2).await;
+    let bed = AzureBed::with_group(2).await;
     bed.assign("old-", A, 1).await;
     // The leader scans the enrollments once after a scope has grown. A later scan would take the ID from the old device.
     bed.pass_minutes(1, 60).await;
@@ -66,7 +66,7 @@ async fn plan_points_no_group_for_the_record_of_another_device() {
 
 #[tokio::test]
 async fn commands_spell_a_link_as_dps_does() {
-    let bed = TestBed::with_group(2).await;
+    let bed = AzureBed::with_group(2).await;
     let link = "HUB-B.device.azure-devices.net";
     let resource = json!({ "properties": { "iotHubs": [{ "name": A }, { "name": link }] } });
     bed.run(Command::Resource { host: DPS.to_owned(), resource: serde_json::from_value(resource).unwrap() })
@@ -78,8 +78,8 @@ async fn commands_spell_a_link_as_dps_does() {
 }
 
 /// Starts with a group that allows every linked hub. Resource Manager shows these properties of DPS.
-async fn with_open_group(properties: serde_json::Value) -> TestBed {
-    let bed = TestBed::with_group(2).await;
+async fn with_open_group(properties: serde_json::Value) -> AzureBed {
+    let bed = AzureBed::with_group(2).await;
     let mut group = bed.dps.group(&"meters".parse().unwrap()).await.unwrap();
     group.attestation = bed.dps.group_attestation(&"meters".parse().unwrap()).await.unwrap();
     group.iot_hubs = None;
@@ -115,7 +115,7 @@ async fn restoring_command_keeps_the_hubs_of_a_namespace() {
 
 #[tokio::test]
 async fn advised_sweep_gives_an_unregistered_device_its_scope() {
-    let bed = TestBed::with_individuals(1).await;
+    let bed = AzureBed::with_individuals(1).await;
     let id = "boxed-1";
     bed.create_identities(&[id.to_owned()], A).await;
     let enrollment = IndividualEnrollment::new(id.parse().unwrap(), Attestation::symmetric_made_by_dps());
@@ -133,7 +133,7 @@ async fn advised_sweep_gives_an_unregistered_device_its_scope() {
 
 #[tokio::test]
 async fn plan_warns_of_the_fields_that_az_erases() {
-    let bed = TestBed::with_group(2).await;
+    let bed = AzureBed::with_group(2).await;
     let group = bed.dps.group(&"meters".parse().unwrap()).await.unwrap();
     let mut group = serde_json::to_value(group).unwrap();
     group["namespaceName"] = json!("ns");
@@ -147,7 +147,7 @@ async fn plan_warns_of_the_fields_that_az_erases() {
 
 #[tokio::test]
 async fn plan_points_no_group_for_a_device_that_dps_lacks() {
-    let bed = TestBed::with_group(2).await;
+    let bed = AzureBed::with_group(2).await;
     bed.assign("gone-", A, 1).await;
     let plan = bed.berth(&format!("migrate plan gone-000000 --to {B}")).await;
     assert!(!plan.contains("meters") && plan.contains("neither an enrollment nor a registration"), "{plan}");
@@ -162,7 +162,7 @@ async fn new_leader_names_every_group_of_a_hub_and_no_other() {
     for group in &groups {
         emulator = emulator.devices(Devices::new(&format!("{group}-"), size).group(group.as_str()));
     }
-    let bed = TestBed::real_time(emulator, 1).await;
+    let bed = AzureBed::real_time(emulator, 1).await;
     bed.within(10, async || bed.run(Command::Status).await["hubs"][0]["connected"] == size * 12).await;
     for (index, group) in groups.iter().enumerate() {
         let hub = if index < 10 { A } else { C };
@@ -183,7 +183,7 @@ async fn new_leader_names_every_group_of_a_hub_and_no_other() {
 
 #[tokio::test]
 async fn healthy_move_has_no_warning_about_its_sample() {
-    let bed = TestBed::with_group(fleet_size()).await;
+    let bed = AzureBed::with_group(fleet_size()).await;
     bed.point_at(B).await;
     let plan = bed.json(&format!("migrate plan --from {A} --to {B} --nudge reprovision")).await;
     assert_eq!(plan["risks"], json!([]));
@@ -192,7 +192,7 @@ async fn healthy_move_has_no_warning_about_its_sample() {
 
 #[tokio::test]
 async fn evacuation_from_a_lost_hub_has_few_warnings_and_one_blocker() {
-    let bed = TestBed::with_group(fleet_size()).await;
+    let bed = AzureBed::with_group(fleet_size()).await;
     bed.run(Command::Outage { service: A.to_owned(), out: true }).await;
     let output = bed.berth(&format!("evacuate {A} --to {B} --source-lost --reason test")).await;
     assert!(output.matches("warning:").count() <= 4, "{output}");
@@ -206,7 +206,7 @@ async fn evacuation_from_a_lost_hub_has_few_warnings_and_one_blocker() {
 
 #[tokio::test]
 async fn cancellation_reminds_of_the_setting_from_before_the_plan() {
-    let bed = TestBed::with_group(2).await;
+    let bed = AzureBed::with_group(2).await;
     bed.berth(&format!("migrate plan --from {A} --to {B}")).await;
     bed.point_at(B).await;
     bed.berth(&format!("migrate create --from {A} --to {B}")).await;
@@ -217,7 +217,7 @@ async fn cancellation_reminds_of_the_setting_from_before_the_plan() {
 
 #[tokio::test]
 async fn finished_rollback_reminds_of_the_setting_under_any_leader() {
-    let bed = TestBed::with_group(2).await;
+    let bed = AzureBed::with_group(2).await;
     bed.berth(&format!("migrate create --from {A} --to {B} --automatic")).await;
     bed.reach(MigrationPhase::Moving).await;
     let bed = bed.restart().await;
@@ -227,8 +227,8 @@ async fn finished_rollback_reminds_of_the_setting_under_any_leader() {
     bed.stop().await;
 }
 
-async fn with_third_hub() -> TestBed {
-    let bed = TestBed::with_group(1).await;
+async fn with_third_hub() -> AzureBed {
+    let bed = AzureBed::with_group(1).await;
     bed.berth(&format!("scope update {SCOPE} --linked-hub {A} --linked-hub {B} --linked-hub {C}")).await;
     bed
 }

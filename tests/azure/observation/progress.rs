@@ -4,13 +4,13 @@ use super::*;
 
 const UNIT: &str = "unit-000000";
 
-async fn start_move(bed: &TestBed, flags: &str) {
+async fn start_move(bed: &AzureBed, flags: &str) {
     bed.berth(&format!("migrate create --from {A} --to {B} --automatic {flags}")).await;
 }
 
 #[tokio::test]
 async fn sleeping_devices_do_not_block_a_move() {
-    let bed = TestBed::with_individuals(2).await;
+    let bed = AzureBed::with_individuals(2).await;
     start_move(&bed, "--nudge reprovision").await;
     bed.await_status("the device is offline").await;
     assert!(bed.json("migrate status 1").await["blocker"].is_null());
@@ -19,7 +19,7 @@ async fn sleeping_devices_do_not_block_a_move() {
 
 #[tokio::test]
 async fn rollback_counts_the_lookups_that_are_back() {
-    let bed = TestBed::with_individuals(2).await;
+    let bed = AzureBed::with_individuals(2).await;
     start_move(&bed, "").await;
     bed.await_instructed(2).await;
     bed.place_all(&[UNIT.to_owned()], B).await;
@@ -32,7 +32,7 @@ async fn rollback_counts_the_lookups_that_are_back() {
 
 #[tokio::test]
 async fn revoked_and_deleted_device_is_to_be_removed() {
-    let bed = TestBed::with_individuals(1).await;
+    let bed = AzureBed::with_individuals(1).await;
     bed.set_identities(&[UNIT.to_owned()], DeviceStatus::Disabled).await;
     bed.finish_sweep().await;
     bed.decommission(UNIT, A).await;
@@ -45,7 +45,7 @@ async fn revoked_and_deleted_device_is_to_be_removed() {
 
 #[tokio::test]
 async fn enrollment_without_its_key_is_not_written() {
-    let bed = TestBed::with_individuals(1).await;
+    let bed = AzureBed::with_individuals(1).await;
     bed.run(fail("dps.enrollment.attestation", 200, Some(r#"{"type":"symmetricKey"}"#), 1_000)).await;
     start_move(&bed, "").await;
     bed.await_status("without its primary key").await;
@@ -55,7 +55,7 @@ async fn enrollment_without_its_key_is_not_written() {
 
 #[tokio::test]
 async fn balance_counts_the_retired_devices_of_a_source() {
-    let bed = TestBed::with_individuals(4).await;
+    let bed = AzureBed::with_individuals(4).await;
     bed.decommission(UNIT, A).await;
     bed.finish_sweep().await;
     assert!(bed.berth("balance").await.contains("includes 1 retired device"));

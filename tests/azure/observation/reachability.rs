@@ -8,18 +8,18 @@ use berth_tests::process::eventually;
 use serde_json::json;
 
 use super::{A, B};
-use crate::test_bed::{DPS, SCOPE, TestBed, device, emulator, fail, ids};
+use crate::test_bed::{DPS, SCOPE, AzureBed, device, emulator, fail, ids};
 
 const ID: &str = "unit-000000";
 
-pub(super) async fn assert_diagnosis(bed: &TestBed, kind: &str, detail: &str) {
+pub(super) async fn assert_diagnosis(bed: &AzureBed, kind: &str, detail: &str) {
     bed.pass_minutes(1, 30).await;
     let diagnosis = &bed.json(&format!("reconcile device {ID}")).await["diagnosis"];
     assert!(diagnosis["kind"] == kind && diagnosis.to_string().contains(detail), "{diagnosis}");
 }
 
 /// The node collects its conditions once in a second of real time.
-pub(super) async fn await_conditions(bed: &TestBed, kind: &str, hubs: &[&str]) {
+pub(super) async fn await_conditions(bed: &AzureBed, kind: &str, hubs: &[&str]) {
     let is_shown = eventually(|| async {
         let status = bed.json("status").await;
         let outages = status["conditions"].as_array()?.iter().filter(|condition| condition["kind"] == kind);
@@ -28,13 +28,13 @@ pub(super) async fn await_conditions(bed: &TestBed, kind: &str, hubs: &[&str]) {
     is_shown.await.expect("the status has other conditions");
 }
 
-async fn set_outage(bed: &TestBed, hub: &str, out: bool) {
+async fn set_outage(bed: &AzureBed, hub: &str, out: bool) {
     bed.run(Command::Outage { service: hub.to_owned(), out }).await;
 }
 
 #[tokio::test]
 async fn dead_hub_with_devices_has_a_condition_until_it_returns() {
-    let bed = TestBed::with_individuals(1).await;
+    let bed = AzureBed::with_individuals(1).await;
     set_outage(&bed, A, true).await;
     set_outage(&bed, B, true).await;
     bed.pass_minutes(2, 5).await;
@@ -48,7 +48,7 @@ async fn dead_hub_with_devices_has_a_condition_until_it_returns() {
 
 #[tokio::test]
 async fn hub_that_has_spent_its_messages_has_a_condition() {
-    let bed = TestBed::with_individuals(1).await;
+    let bed = AzureBed::with_individuals(1).await;
     let metrics = json!([{ "name": "TotalMessages", "currentValue": 100, "maxValue": 100 }]);
     let command = json!({ "command": "resource", "host": A, "resource": { "quotaMetrics": metrics } });
     bed.run(serde_json::from_value(command).unwrap()).await;
@@ -60,7 +60,7 @@ async fn hub_that_has_spent_its_messages_has_a_condition() {
 
 #[tokio::test]
 async fn one_failed_call_is_no_outage() {
-    let bed = TestBed::with_individuals(1).await;
+    let bed = AzureBed::with_individuals(1).await;
     bed.run(fail("hub.twin.get", 503, None, 1)).await;
     assert_eq!(bed.json(&format!("reconcile device {ID}")).await["diagnosis"]["kind"], "NOT_CHECKED");
     bed.stop().await;
@@ -68,7 +68,7 @@ async fn one_failed_call_is_no_outage() {
 
 #[tokio::test]
 async fn diagnosis_follows_the_life_of_a_device() {
-    let bed = TestBed::with_individuals(1).await;
+    let bed = AzureBed::with_individuals(1).await;
     assert_diagnosis(&bed, "DISCONNECTED", A).await;
     bed.connect(ID, A).await;
     assert_diagnosis(&bed, "CONNECTED", A).await;
@@ -79,7 +79,7 @@ async fn diagnosis_follows_the_life_of_a_device() {
 
 #[tokio::test]
 async fn missing_device_without_dps_is_not_told_to_register() {
-    let bed = TestBed::realistic().await;
+    let bed = AzureBed::realistic().await;
     bed.berth(&format!("device assign {ID} --hub {A} --create")).await;
     assert_diagnosis(&bed, "NO_IDENTITY", "moved or deleted").await;
     bed.stop().await;
@@ -87,7 +87,7 @@ async fn missing_device_without_dps_is_not_told_to_register() {
 
 #[tokio::test]
 async fn member_of_a_group_without_a_record_needs_no_enrollment() {
-    let bed = TestBed::realistic().await;
+    let bed = AzureBed::realistic().await;
     bed.create_group().await;
     bed.register_by_group(ID).await;
     bed.finish_sweep().await;
@@ -98,7 +98,7 @@ async fn member_of_a_group_without_a_record_needs_no_enrollment() {
 
 #[tokio::test]
 async fn diagnosis_quotes_the_reason_of_a_revocation() {
-    let bed = TestBed::with_individuals(1).await;
+    let bed = AzureBed::with_individuals(1).await;
     let mut identity = bed.hubs[A].identity(&device(ID)).await.unwrap();
     identity.status = Some(DeviceStatus::Disabled);
     identity.status_reason = Some("stolen".to_owned());
@@ -109,7 +109,7 @@ async fn diagnosis_quotes_the_reason_of_a_revocation() {
 
 #[tokio::test]
 async fn diagnosis_names_the_other_hub_and_its_command_works() {
-    let bed = TestBed::with_individuals(1).await;
+    let bed = AzureBed::with_individuals(1).await;
     bed.berth(&format!("device assign {ID} --hub {B}")).await;
     assert_diagnosis(&bed, "OTHER_HUB", A).await;
     bed.berth(&format!("reconcile resolve --adopt {ID}")).await;
@@ -119,7 +119,7 @@ async fn diagnosis_names_the_other_hub_and_its_command_works() {
 
 #[tokio::test]
 async fn diagnosis_names_the_blocker_of_an_evacuated_device() {
-    let bed = TestBed::with_group(2).await;
+    let bed = AzureBed::with_group(2).await;
     bed.berth(&format!("evacuate {A} --to {B} --reason test")).await;
     assert_diagnosis(&bed, "SWITCHED", "enrollment-group update").await;
     let lookup = bed.berth(&format!("lookup {ID}")).await;
@@ -129,7 +129,7 @@ async fn diagnosis_names_the_blocker_of_an_evacuated_device() {
 
 #[tokio::test]
 async fn diagnosis_names_the_blocker_of_a_member_that_has_had_no_check() {
-    let bed = TestBed::with_group(1_000).await;
+    let bed = AzureBed::with_group(1_000).await;
     set_outage(&bed, A, true).await;
     bed.berth(&format!("evacuate {A} --to {B} --source-lost --reason test")).await;
     bed.within(1, async || !bed.json("migrate status 1").await["blocker"].is_null()).await;
@@ -144,7 +144,7 @@ async fn diagnosis_names_the_blocker_of_a_member_that_has_had_no_check() {
 
 #[tokio::test]
 async fn explanation_makes_no_azure_call() {
-    let bed = TestBed::with_individuals(1).await;
+    let bed = AzureBed::with_individuals(1).await;
     let mut request = v1::ExplainDeviceRequest::default();
     request.device_id = ID.to_owned();
     let before = bed.count_calls("");
@@ -157,7 +157,7 @@ async fn explanation_makes_no_azure_call() {
 async fn hub_in_a_failover_is_down() {
     for code in [401_001, 403_001, 404_012] {
         let bed =
-            TestBed::configured_in_real_time(emulator(), 1, |config| config.switches.hub_outage_code = code)
+            AzureBed::configured_in_real_time(emulator(), 1, |config| config.switches.hub_outage_code = code)
                 .await;
         bed.seed_and_assign("unit-", A, 1).await;
         set_outage(&bed, A, true).await;
@@ -170,7 +170,7 @@ async fn hub_in_a_failover_is_down() {
 
 #[tokio::test]
 async fn emptied_hub_has_a_condition_while_dps_assigns_its_devices() {
-    let bed = TestBed::with_individuals(9).await;
+    let bed = AzureBed::with_individuals(9).await;
     bed.delete_identities(&Vec::from_iter(ids("unit-", 5)), A).await;
     bed.finish_sweep().await;
     let bed = bed.crash().await;
@@ -186,7 +186,7 @@ async fn emptied_hub_has_a_condition_while_dps_assigns_its_devices() {
 
 #[tokio::test]
 async fn devices_without_enrollments_empty_no_hub() {
-    let bed = TestBed::with_individuals(9).await;
+    let bed = AzureBed::with_individuals(9).await;
     bed.delete_identities(&Vec::from_iter(ids("unit-", 5)), A).await;
     bed.finish_sweep().await;
     bed.pass_minutes(1, 5).await;
@@ -199,7 +199,7 @@ async fn devices_without_enrollments_empty_no_hub() {
 
 #[tokio::test]
 async fn failing_dps_has_a_condition_until_it_returns() {
-    let bed = TestBed::with_individuals(1).await;
+    let bed = AzureBed::with_individuals(1).await;
     set_outage(&bed, DPS, true).await;
     bed.hint(ID).await;
     bed.pass_minutes(1, 5).await;
@@ -215,7 +215,7 @@ async fn failing_dps_has_a_condition_until_it_returns() {
 
 #[tokio::test]
 async fn refused_dps_key_has_a_condition() {
-    let bed = TestBed::with_individuals(1).await;
+    let bed = AzureBed::with_individuals(1).await;
     bed.run(fail("dps", 401, None, 1_000)).await;
     bed.hint(ID).await;
     bed.pass_minutes(1, 5).await;
@@ -225,7 +225,7 @@ async fn refused_dps_key_has_a_condition() {
 
 #[tokio::test]
 async fn throttling_dps_has_no_condition() {
-    let bed = TestBed::with_individuals(1).await;
+    let bed = AzureBed::with_individuals(1).await;
     bed.run(fail("dps", 429, None, 1_000)).await;
     for _ in 0..4 {
         bed.hint(ID).await;

@@ -4,17 +4,17 @@ use berth_emulator::Command;
 use berth_proto::v1::{self, MigrationPhase, ReportFinding};
 
 use super::{A, B};
-use crate::test_bed::{TestBed, fail};
+use crate::test_bed::{AzureBed, fail};
 
 const ID: &str = "unit-000000";
 
-async fn status(bed: &TestBed) -> v1::MappingStatus {
+async fn status(bed: &AzureBed) -> v1::MappingStatus {
     bed.mapping(ID).await.status()
 }
 
 /// Starts with two devices. Berth does not know yet that the first has no identity.
-async fn with_deleted_identity() -> TestBed {
-    let bed = TestBed::with_individuals(2).await;
+async fn with_deleted_identity() -> AzureBed {
+    let bed = AzureBed::with_individuals(2).await;
     bed.delete_identities(&[ID.to_owned()], A).await;
     bed
 }
@@ -57,7 +57,7 @@ async fn handover_does_not_wait_for_a_retired_device() {
 
 #[tokio::test]
 async fn failures_of_a_hub_retire_no_device() {
-    let bed = TestBed::with_individuals(1).await;
+    let bed = AzureBed::with_individuals(1).await;
     for code in [401_002, 403_002, 404_010, 500_001, 503_001] {
         bed.fail_identity_reads(code).await;
         assert_eq!(bed.hint(ID).await.finding(), ReportFinding::NotVerified, "{code}");
@@ -69,7 +69,7 @@ async fn failures_of_a_hub_retire_no_device() {
 
 #[tokio::test]
 async fn empty_listing_retires_no_device() {
-    let bed = TestBed::with_individuals(1).await;
+    let bed = AzureBed::with_individuals(1).await;
     bed.run(fail("hub.query", 200, Some("[]"), 100)).await;
     assert_eq!(bed.finish_sweep().await.verified, 1);
     assert_eq!(status(&bed).await, v1::MappingStatus::Assigned);
@@ -78,7 +78,7 @@ async fn empty_listing_retires_no_device() {
 
 #[tokio::test]
 async fn lagging_query_retires_no_device() {
-    let bed = TestBed::with_individuals(1).await;
+    let bed = AzureBed::with_individuals(1).await;
     bed.run(Command::QueryLag { hub: B.to_owned(), ms: 1_800_000 }).await;
     bed.place_all(&[ID.to_owned()], B).await;
     for _ in 0..2 {
@@ -99,7 +99,7 @@ async fn offline_hub_retires_no_device() {
 
 #[tokio::test]
 async fn device_that_an_operator_expects_keeps_its_hub() {
-    let bed = TestBed::realistic().await;
+    let bed = AzureBed::realistic().await;
     bed.assign("unit-", A, 1).await;
     bed.finish_sweep().await;
     assert_eq!(status(&bed).await, v1::MappingStatus::Assigned);
@@ -108,7 +108,7 @@ async fn device_that_an_operator_expects_keeps_its_hub() {
 
 #[tokio::test]
 async fn device_that_moves_during_its_check_is_not_retired() {
-    let bed = TestBed::with_individuals(1).await;
+    let bed = AzureBed::with_individuals(1).await;
     bed.run(Command::Latency { operation: "hub.identity.get".to_owned(), ms: 2_000 }).await;
     let reads = bed.count_calls("dps.registration.get");
     let move_after_first_read = async {

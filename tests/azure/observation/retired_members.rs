@@ -6,31 +6,31 @@ use berth_emulator::Command;
 use berth_proto::v1::{MappingStatus, MigrationPhase};
 
 use super::{A, B};
-use crate::test_bed::{TestBed, fail};
+use crate::test_bed::{AzureBed, fail};
 
 const RETIRED: &str = "unit-000000";
 const LIVE: &str = "unit-000001";
 
-async fn with_retired_device() -> TestBed {
-    let bed = TestBed::with_individuals(2).await;
+async fn with_retired_device() -> AzureBed {
+    let bed = AzureBed::with_individuals(2).await;
     bed.delete_identities(&[RETIRED.to_owned()], A).await;
     bed.finish_sweep().await;
     bed
 }
 
-async fn start_move(bed: &TestBed, flags: &str) {
+async fn start_move(bed: &AzureBed, flags: &str) {
     bed.berth(&format!("migrate create --from {A} --to {B} --automatic {flags}")).await;
     bed.pass_minutes(1, 2).await;
 }
 
 /// Returns the retired members: all, the pending and the skipped ones.
-async fn counts(bed: &TestBed) -> [u64; 3] {
+async fn counts(bed: &AzureBed) -> [u64; 3] {
     bed.node.directory().newest().recount().unwrap();
     let status = bed.json("migrate status 1").await;
     ["retired", "retired_pending", "retired_skipped"].map(|name| status[name].as_u64().unwrap())
 }
 
-async fn assert_retired_at(bed: &TestBed, hub: &str) {
+async fn assert_retired_at(bed: &AzureBed, hub: &str) {
     let mapping = bed.mapping(RETIRED).await;
     assert_eq!((mapping.hub.as_str(), mapping.status()), (hub, MappingStatus::Unassigned));
     assert_eq!(bed.enrolled_hub(RETIRED).await, hub);
@@ -107,7 +107,7 @@ async fn move_skips_a_disabled_enrollment() {
 }
 
 /// Completes a move while DPS fails every write.
-async fn with_early_completion() -> TestBed {
+async fn with_early_completion() -> AzureBed {
     let bed = with_retired_device().await;
     bed.run(fail("dps.enrollment.bulk", 500, None, 100_000)).await;
     start_move(&bed, "").await;
@@ -137,7 +137,7 @@ async fn second_completion_gives_up_a_retired_device() {
 
 #[tokio::test]
 async fn move_omits_a_retired_device_at_feature_level_8() {
-    let bed = TestBed::realistic().await.recreate_at_level(8).await;
+    let bed = AzureBed::realistic().await.recreate_at_level(8).await;
     bed.seed("unit-", A, 2).await;
     bed.finish_sweep().await;
     bed.delete_identities(&[RETIRED.to_owned()], A).await;

@@ -4,13 +4,13 @@ use super::*;
 
 const DEVICES: u32 = 3;
 
-async fn evacuate(bed: &TestBed) -> String {
+async fn evacuate(bed: &AzureBed) -> String {
     bed.berth(&format!("hub offline {A}")).await;
     bed.berth(&format!("evacuate {A} --to {B} --source-lost --reason outage")).await
 }
 
-async fn with_lost_region() -> TestBed {
-    let bed = TestBed::with_individuals(DEVICES).await;
+async fn with_lost_region() -> AzureBed {
+    let bed = AzureBed::with_individuals(DEVICES).await;
     bed.set_outage(A, true).await;
     bed.set_outage(DPS, true).await;
     let plan = evacuate(&bed).await;
@@ -19,7 +19,7 @@ async fn with_lost_region() -> TestBed {
     bed
 }
 
-async fn assert_spared(bed: &TestBed) {
+async fn assert_spared(bed: &AzureBed) {
     bed.within(5, async || bed.enrolled_hub("unit-000002").await == B).await;
     bed.pass_minutes(2, 10).await;
     assert_eq!(bed.azure.assignments(SCOPE).len(), DEVICES as usize);
@@ -67,7 +67,7 @@ async fn hub_that_stays_down_loses_its_records() {
 
 #[tokio::test]
 async fn rehearsal_deletes_the_records() {
-    let bed = TestBed::with_individuals(DEVICES).await;
+    let bed = AzureBed::with_individuals(DEVICES).await;
     assert!(!evacuate(&bed).await.contains("DPS is back"));
     bed.within(5, async || bed.azure.assignments(SCOPE).is_empty()).await;
     assert!(!bed.berth("migrate status 1").await.contains("responds again"));

@@ -6,11 +6,11 @@ use berth_emulator::{Clock, Command};
 use berth_proto::v1::{DriftClass, ListDriftRequest, ReportFinding};
 
 use super::{A, B, fleet_size};
-use crate::test_bed::{HUBS, SCOPE, SECOND_DPS, SECOND_SCOPE, TestBed, ids};
+use crate::test_bed::{HUBS, SCOPE, SECOND_DPS, SECOND_SCOPE, AzureBed, ids};
 
 const ID: &str = "unit-000000";
 
-async fn register_in_second_scope(bed: &TestBed, hub: &str, count: u32) {
+async fn register_in_second_scope(bed: &AzureBed, hub: &str, count: u32) {
     bed.clock.advance(Duration::from_secs(5));
     let registration_prefix = Some("serial-".to_owned());
     bed.run(Command::Seed {
@@ -25,14 +25,14 @@ async fn register_in_second_scope(bed: &TestBed, hub: &str, count: u32) {
 }
 
 /// Starts with a mapped device that has since registered at `hub` through the second scope.
-async fn with_promoted_device(hub: &str) -> TestBed {
-    let bed = TestBed::with_individuals(1).await;
+async fn with_promoted_device(hub: &str) -> AzureBed {
+    let bed = AzureBed::with_individuals(1).await;
     bed.add_second_scope().await;
     register_in_second_scope(&bed, hub, 1).await;
     bed
 }
 
-async fn address(bed: &TestBed) -> [String; 3] {
+async fn address(bed: &AzureBed) -> [String; 3] {
     let mapping = bed.mapping(ID).await;
     [mapping.scope, mapping.registration_id, mapping.hub]
 }
@@ -40,7 +40,7 @@ async fn address(bed: &TestBed) -> [String; 3] {
 #[tokio::test]
 async fn first_load_takes_the_newest_registration() {
     let count = (fleet_size() / 20).min(300);
-    let bed = TestBed::with_unknown_group(count).await;
+    let bed = AzureBed::with_unknown_group(count).await;
     bed.add_second_scope().await;
     register_in_second_scope(&bed, B, count).await;
     bed.finish_sweep().await;
@@ -56,7 +56,7 @@ async fn first_load_takes_the_newest_registration() {
 
 #[tokio::test]
 async fn first_load_ignores_an_older_registration() {
-    let bed = TestBed::realistic().await;
+    let bed = AzureBed::realistic().await;
     bed.add_second_scope().await;
     register_in_second_scope(&bed, B, 10).await;
     bed.clock.advance(Duration::from_secs(5));
@@ -130,9 +130,9 @@ async fn hub_that_cannot_be_read_loses_no_device_to_another_scope() {
 
 #[tokio::test]
 async fn sweep_gives_an_imported_device_its_scope() {
-    let individual = TestBed::realistic().await;
+    let individual = AzureBed::realistic().await;
     individual.seed("unit-", A, 1).await;
-    for bed in [individual, TestBed::with_unknown_group(1).await] {
+    for bed in [individual, AzureBed::with_unknown_group(1).await] {
         bed.assign_in("", "unit-", A, 1).await;
         bed.finish_sweep().await;
         assert_eq!(address(&bed).await, [SCOPE, ID, A]);
@@ -142,7 +142,7 @@ async fn sweep_gives_an_imported_device_its_scope() {
 
 #[tokio::test]
 async fn report_finds_a_device_that_has_no_scope() {
-    let bed = TestBed::realistic().await;
+    let bed = AzureBed::realistic().await;
     bed.assign_in("", "unit-", A, 1).await;
     bed.pass_minutes(1, 60).await;
     bed.seed("unit-", B, 1).await;
@@ -153,7 +153,7 @@ async fn report_finds_a_device_that_has_no_scope() {
 
 #[tokio::test]
 async fn report_shows_the_drift_of_a_staged_member_that_has_no_scope() {
-    let bed = TestBed::realistic().await;
+    let bed = AzureBed::realistic().await;
     bed.assign_in("", "unit-", A, 1).await;
     bed.berth(&format!("scope update {SCOPE} --repair enforce")).await;
     bed.berth(&format!("migrate create {ID} --to {}", HUBS[2])).await;
@@ -165,7 +165,7 @@ async fn report_shows_the_drift_of_a_staged_member_that_has_no_scope() {
 
 #[tokio::test]
 async fn adoption_takes_a_registration_id_from_another_mapping() {
-    let bed = TestBed::realistic().await;
+    let bed = AzureBed::realistic().await;
     bed.berth(&format!("device assign old --hub {A} --scope {SCOPE} --registration-id {ID}")).await;
     bed.seed("unit-", B, 1).await;
     bed.finish_sweep().await;
@@ -177,8 +177,8 @@ async fn adoption_takes_a_registration_id_from_another_mapping() {
 }
 
 /// Starts with a retired device that registered at the second hub through the second scope, before it was mapped.
-async fn with_old_test_registration() -> TestBed {
-    let bed = TestBed::realistic().await;
+async fn with_old_test_registration() -> AzureBed {
+    let bed = AzureBed::realistic().await;
     bed.add_second_scope().await;
     register_in_second_scope(&bed, B, 1).await;
     bed.clock.advance(Duration::from_hours(2));

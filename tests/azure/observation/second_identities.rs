@@ -5,11 +5,11 @@ use berth_azure::hub::DeviceStatus;
 use berth_proto::v1::{self, DriftClass};
 
 use super::{A, B};
-use crate::test_bed::{TestBed, device};
+use crate::test_bed::{AzureBed, device};
 
 const ID: &str = "unit-000000";
 
-async fn drift_after_sweep(bed: &TestBed) -> Vec<DriftClass> {
+async fn drift_after_sweep(bed: &AzureBed) -> Vec<DriftClass> {
     bed.finish_sweep().await;
     let drifts = bed.client.list_drift(v1::ListDriftRequest::default()).await.unwrap().drifts;
     drifts.iter().map(v1::DriftRecord::class).collect()
@@ -17,7 +17,7 @@ async fn drift_after_sweep(bed: &TestBed) -> Vec<DriftClass> {
 
 #[tokio::test]
 async fn rollback_does_not_hide_the_copy_of_a_revoked_device() {
-    let bed = TestBed::realistic().await;
+    let bed = AzureBed::realistic().await;
     bed.create_group().await;
     bed.register_by_group(ID).await;
     bed.finish_sweep().await;
@@ -43,7 +43,7 @@ async fn rollback_does_not_hide_the_copy_of_a_revoked_device() {
 
 #[tokio::test]
 async fn connected_identity_is_no_duplicate() {
-    let bed = TestBed::with_individuals(1).await;
+    let bed = AzureBed::with_individuals(1).await;
     bed.create_identities(&[ID.to_owned()], B).await;
     bed.connect(ID, B).await;
     assert_eq!(drift_after_sweep(&bed).await, [DriftClass::Pending]);
@@ -60,7 +60,7 @@ async fn connected_identity_is_no_duplicate() {
 
 #[tokio::test]
 async fn check_of_a_device_keeps_its_connected_identity_listed() {
-    let bed = TestBed::with_individuals(1).await;
+    let bed = AzureBed::with_individuals(1).await;
     bed.create_identities(&[ID.to_owned()], B).await;
     bed.connect(ID, B).await;
     assert_eq!(drift_after_sweep(&bed).await, [DriftClass::Pending]);

@@ -6,11 +6,11 @@ use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use super::{A, B};
-use crate::test_bed::{HUBS, SCOPE, TestBed, fail, ids};
+use crate::test_bed::{HUBS, SCOPE, AzureBed, fail, ids};
 
 const WARNING: &str = "the enrollment group `meters` of scope";
 
-impl TestBed {
+impl AzureBed {
     /// Returns the number of devices in each warning of `berth status`.
     pub(super) async fn warned(&self) -> Vec<u64> {
         let status = self.json("status").await;
@@ -46,7 +46,7 @@ fn webhook() -> Value {
 
 #[tokio::test]
 async fn sweep_status_and_console_show_one_warning() {
-    let bed = TestBed::with_excluded_devices().await;
+    let bed = AzureBed::with_excluded_devices().await;
     let host = bed.node.endpoint().to_string().replace("http://", "");
     let mut stream = tokio::net::TcpStream::connect(&host).await.unwrap();
     stream.write_all(format!("GET /console/ HTTP/1.0\r\nHost: {host}\r\n\r\n").as_bytes()).await.unwrap();
@@ -61,7 +61,7 @@ async fn sweep_status_and_console_show_one_warning() {
 
 #[tokio::test]
 async fn warning_costs_few_calls_and_ends_without_a_sweep() {
-    let bed = TestBed::with_excluded_devices().await;
+    let bed = AzureBed::with_excluded_devices().await;
     let before = bed.count_calls("dps.");
     bed.pass_minutes(60, 60).await;
     assert!(bed.count_calls("dps.") - before <= 13, "{:?}", bed.azure.calls());
@@ -75,7 +75,7 @@ async fn warning_costs_few_calls_and_ends_without_a_sweep() {
 
 #[tokio::test]
 async fn warning_outlasts_partial_and_failed_sweeps() {
-    let bed = TestBed::with_excluded_devices().await;
+    let bed = AzureBed::with_excluded_devices().await;
     bed.berth(&format!("reconcile sweep --hub {B}")).await;
     bed.await_sweep().await;
     bed.run(fail("dps", 200, Some("?"), 1_000)).await;
@@ -88,7 +88,7 @@ async fn warning_outlasts_partial_and_failed_sweeps() {
 async fn group_whose_list_moves_no_device_has_no_warning() {
     let never = json!({ "reprovisionPolicy": { "updateHubAssignment": false, "migrateDeviceData": false } });
     for fields in [never, webhook(), json!({ "provisioningStatus": "disabled" })] {
-        let bed = TestBed::with_excluded_devices().await;
+        let bed = AzureBed::with_excluded_devices().await;
         bed.patch_group(fields).await;
         bed.finish_sweep().await;
         assert!(bed.warned().await.is_empty());
@@ -98,7 +98,7 @@ async fn group_whose_list_moves_no_device_has_no_warning() {
 
 #[tokio::test]
 async fn warning_omits_members_of_open_moves() {
-    let bed = TestBed::with_excluded_devices().await;
+    let bed = AzureBed::with_excluded_devices().await;
     bed.berth(&format!("migrate create unit-000000 unit-000001 --to {B} --automatic")).await;
     assert_eq!(bed.warned().await, [4]);
     bed.stop().await;
@@ -106,7 +106,7 @@ async fn warning_omits_members_of_open_moves() {
 
 #[tokio::test]
 async fn warning_counts_a_retired_device_only_on_an_open_hub() {
-    let bed = TestBed::with_group(6).await;
+    let bed = AzureBed::with_group(6).await;
     let retired = ["extra".to_owned()];
     bed.register_in_group(&retired).await;
     bed.finish_sweep().await;
@@ -123,7 +123,7 @@ async fn warning_counts_a_retired_device_only_on_an_open_hub() {
 
 #[tokio::test]
 async fn warning_advises_no_move_to_a_closed_hub() {
-    let bed = TestBed::with_excluded_devices().await;
+    let bed = AzureBed::with_excluded_devices().await;
     bed.berth(&format!("hub cordon {B}")).await;
     let status = bed.berth("status").await;
     assert!(status.contains("only open hubs") && !status.contains("migrate run"), "{status}");
@@ -132,7 +132,7 @@ async fn warning_advises_no_move_to_a_closed_hub() {
 
 #[tokio::test]
 async fn new_leader_warns_after_a_move_without_a_sweep() {
-    let bed = TestBed::with_excluded_devices().await;
+    let bed = AzureBed::with_excluded_devices().await;
     bed.berth(&format!("migrate create unit-000000 --to {B} --automatic --nudge reprovision")).await;
     bed.reach(MigrationPhase::Completed).await;
     let bed = bed.restart().await;
@@ -142,7 +142,7 @@ async fn new_leader_warns_after_a_move_without_a_sweep() {
 
 #[tokio::test]
 async fn balance_empties_a_hub_without_the_hook_only_onto_one_target() {
-    let bed = TestBed::with_group(6).await;
+    let bed = AzureBed::with_group(6).await;
     let line = format!("balance --empty {A}");
     assert_eq!(bed.json(&line).await["meets_goal"], true);
     bed.berth(&format!("scope update {SCOPE} --linked-hub {A} --linked-hub {B} --linked-hub {}", HUBS[2]))
@@ -159,7 +159,7 @@ async fn balance_empties_a_hub_without_the_hook_only_onto_one_target() {
 
 #[tokio::test]
 async fn move_of_retired_members_warns_until_their_group_is_pointed() {
-    let bed = TestBed::with_group(2).await;
+    let bed = AzureBed::with_group(2).await;
     bed.patch_group(json!({ "allocationPolicy": "hashed", "iotHubs": [] })).await;
     bed.run(fail("device", 500, None, 1_000_000)).await;
     bed.delete_identities(&Vec::from_iter(ids("unit-", 2)), A).await;

@@ -3,11 +3,11 @@
 use serde_json::Value;
 
 use super::{A, B};
-use crate::test_bed::{TestBed, ids};
+use crate::test_bed::{AzureBed, ids};
 
 const ID: &str = "unit-000001";
 
-impl TestBed {
+impl AzureBed {
     async fn standstill(&self) -> Value {
         self.json("migrate status 1").await["standstill"].take()
     }
@@ -39,7 +39,7 @@ impl TestBed {
 
 #[tokio::test]
 async fn move_stalls_five_minutes_after_its_last_arrival_and_then_recovers() {
-    let bed = TestBed::with_individuals(3).await;
+    let bed = AzureBed::with_individuals(3).await;
     let devices = Vec::from_iter(ids("unit-", 3));
     bed.berth(&format!("migrate create --from {A} --to {B} --automatic")).await;
     bed.await_instructed(3).await;
@@ -64,7 +64,7 @@ async fn move_stalls_five_minutes_after_its_last_arrival_and_then_recovers() {
 
 #[tokio::test]
 async fn stalled_rollback_is_marked_and_its_advice_lists_the_waiting_member() {
-    let bed = TestBed::with_individuals(3).await;
+    let bed = AzureBed::with_individuals(3).await;
     bed.berth(&format!("migrate create --from {A} --to {B} --automatic")).await;
     bed.await_instructed(3).await;
     bed.arrive_as(ID, 1).await;
@@ -91,7 +91,7 @@ fn assert_flags_once(output: &str) {
 
 #[tokio::test]
 async fn json_of_a_waiting_move_has_the_connection_flags_once() {
-    let bed = TestBed::with_individuals(6).await;
+    let bed = AzureBed::with_individuals(6).await;
     bed.start_two_waves().await;
     let status = bed.json("migrate status 1").await;
     assert_flags_once(&status["waiting"].to_string());
@@ -102,7 +102,7 @@ async fn json_of_a_waiting_move_has_the_connection_flags_once() {
 
 #[tokio::test]
 async fn json_of_a_blocker_has_the_connection_flags_once() {
-    let bed = TestBed::with_individuals(2).await;
+    let bed = AzureBed::with_individuals(2).await;
     bed.set_identities(&[ID.to_owned()], berth_azure::hub::DeviceStatus::Disabled).await;
     bed.berth(&format!("migrate create --from {A} --to {B} --automatic")).await;
     bed.within(2, async || bed.json("migrate status 1").await["blocker"].is_object()).await;
@@ -114,7 +114,7 @@ async fn json_of_a_blocker_has_the_connection_flags_once() {
 
 #[tokio::test]
 async fn move_with_a_queue_has_not_stalled() {
-    let bed = TestBed::with_individuals(20).await;
+    let bed = AzureBed::with_individuals(20).await;
     bed.berth(&format!("migrate create --from {A} --to {B} --automatic --rate 1")).await;
     bed.pass_minutes(7, 10).await;
     assert_eq!(bed.standstill().await, Value::Null);
@@ -123,7 +123,7 @@ async fn move_with_a_queue_has_not_stalled() {
 
 #[tokio::test]
 async fn blocked_member_hides_no_stall() {
-    let bed = TestBed::with_individuals(3).await;
+    let bed = AzureBed::with_individuals(3).await;
     bed.set_identities(&[ID.to_owned()], berth_azure::hub::DeviceStatus::Disabled).await;
     bed.berth(&format!("migrate create --from {A} --to {B} --automatic")).await;
     bed.pass_minutes(7, 20).await;
@@ -133,7 +133,7 @@ async fn blocked_member_hides_no_stall() {
 
 #[tokio::test]
 async fn wave_below_its_threshold_offers_the_release() {
-    let bed = TestBed::with_individuals(6).await;
+    let bed = AzureBed::with_individuals(6).await;
     bed.start_two_waves().await;
     let standstill = bed.standstill().await;
     assert!(standstill["choices"].to_string().contains("berth migrate release 1"), "{standstill}");
@@ -143,7 +143,7 @@ async fn wave_below_its_threshold_offers_the_release() {
 
 #[tokio::test]
 async fn move_whose_target_is_down_warns_against_a_release_and_offers_no_disconnect() {
-    let bed = TestBed::with_individuals(6).await;
+    let bed = AzureBed::with_individuals(6).await;
     bed.start_two_waves().await;
     bed.set_outage(B, true).await;
     bed.pass_minutes(7, 20).await;
@@ -154,7 +154,7 @@ async fn move_whose_target_is_down_warns_against_a_release_and_offers_no_disconn
 
 #[tokio::test]
 async fn each_waiting_member_has_a_reason_that_fits_a_terminal() {
-    let bed = TestBed::with_individuals(6).await;
+    let bed = AzureBed::with_individuals(6).await;
     bed.start_two_waves().await;
     let output = bed.berth("migrate members 1").await;
     let rows = Vec::from_iter(output.lines().filter(|line| line.starts_with(" unit-")));
@@ -171,7 +171,7 @@ async fn each_waiting_member_has_a_reason_that_fits_a_terminal() {
 
 #[tokio::test]
 async fn member_that_has_not_returned_is_not_shown_as_settled() {
-    let bed = TestBed::with_individuals(6).await;
+    let bed = AzureBed::with_individuals(6).await;
     bed.berth(&format!("migrate create --from {A} --to {B} --automatic")).await;
     bed.await_instructed(6).await;
     bed.arrive_as(ID, 1).await;
@@ -184,7 +184,7 @@ async fn member_that_has_not_returned_is_not_shown_as_settled() {
 
 #[tokio::test]
 async fn missing_device_may_have_moved_while_dps_is_down() {
-    let bed = TestBed::with_individuals(2).await;
+    let bed = AzureBed::with_individuals(2).await;
     bed.delete_identities(&[ID.to_owned()], A).await;
     bed.set_outage(crate::test_bed::DPS, true).await;
     let (_, output) = bed.try_berth(&format!("reconcile device {ID}")).await;
@@ -194,7 +194,7 @@ async fn missing_device_may_have_moved_while_dps_is_down() {
 
 #[tokio::test]
 async fn diagnosis_of_a_member_mentions_its_move() {
-    let bed = TestBed::with_individuals(2).await;
+    let bed = AzureBed::with_individuals(2).await;
     bed.berth(&format!("migrate create --from {A} --to {B} --automatic")).await;
     bed.await_instructed(2).await;
     let (_, output) = bed.try_berth(&format!("reconcile device {ID}")).await;

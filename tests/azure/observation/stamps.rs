@@ -8,14 +8,14 @@ use berth_proto::v1::{ReportFinding, SweepState};
 use berth_tests::process::eventually;
 
 use super::{A, B};
-use crate::test_bed::{DPS, HUBS, SCOPE, SECOND_DPS, SECOND_SCOPE, SILENT_DPS, TestBed, emulator, fail, ids};
+use crate::test_bed::{DPS, HUBS, SCOPE, SECOND_DPS, SECOND_SCOPE, SILENT_DPS, AzureBed, emulator, fail, ids};
 
 /// The hub of the healthy stamp. The other hubs are in the sick one.
 const HEALTHY: &str = HUBS[3];
 /// A flood repeats no device, so the leader cannot answer it from its cache.
 const FLOOD_DEVICES: u32 = 1_000;
 
-impl TestBed {
+impl AzureBed {
     async fn apply_desired(&self, desired: v1::DesiredTopology) {
         self.client.apply(v1::ApplyRequest { desired: Some(desired), ..Default::default() }).await.unwrap();
     }
@@ -110,7 +110,7 @@ impl TestBed {
 
 #[tokio::test]
 async fn moved_device_is_followed_while_another_stamp_floods_its_scope() {
-    let bed = TestBed::with_healthy_stamp(true).await;
+    let bed = AzureBed::with_healthy_stamp(true).await;
     bed.assign("moved-", HEALTHY, 3).await;
     let mut flood = bed.move_unannounced().await;
     bed.seed("moved-", B, 3).await;
@@ -124,7 +124,7 @@ async fn moved_device_is_followed_while_another_stamp_floods_its_scope() {
 
 #[tokio::test]
 async fn deletion_is_confirmed_while_a_stamp_floods_another_scope() {
-    let bed = TestBed::with_healthy_stamp(false).await;
+    let bed = AzureBed::with_healthy_stamp(false).await;
     bed.assign_in(SECOND_SCOPE, "gone-", HEALTHY, 1).await;
     let mut flood = bed.move_unannounced().await;
     let _hold = bed.clock.hold();
@@ -137,7 +137,7 @@ async fn deletion_is_confirmed_while_a_stamp_floods_another_scope() {
 
 #[tokio::test]
 async fn moved_device_is_followed_during_a_flood_of_events() {
-    let bed = TestBed::with_healthy_stamp(true).await;
+    let bed = AzureBed::with_healthy_stamp(true).await;
     bed.assign("moved-", HEALTHY, 1).await;
     let mut flood = bed.move_unannounced().await;
     bed.seed("moved-", B, 1).await;
@@ -152,7 +152,7 @@ async fn moved_device_is_followed_during_a_flood_of_events() {
 
 #[tokio::test]
 async fn sweep_gives_up_on_a_dps_that_is_down() {
-    let bed = TestBed::with_healthy_stamp(false).await;
+    let bed = AzureBed::with_healthy_stamp(false).await;
     bed.seed_and_assign("known-", A, 10).await;
     // Each of these is a suspect that only the silent instance can explain.
     bed.seed("unknown-", A, 2_000).await;
@@ -170,7 +170,7 @@ async fn sweep_gives_up_on_a_dps_that_is_down() {
 
 #[tokio::test]
 async fn sweep_gives_up_on_a_hub_that_is_down() {
-    let bed = TestBed::with_healthy_stamp(false).await;
+    let bed = AzureBed::with_healthy_stamp(false).await;
     bed.seed_and_assign("known-", A, 10).await;
     bed.seed_in_second_scope("gone-", 1).await;
     bed.assign_in(SECOND_SCOPE, "gone-", HEALTHY, 1).await;
@@ -185,7 +185,7 @@ async fn sweep_gives_up_on_a_hub_that_is_down() {
 
 #[tokio::test]
 async fn sweep_gives_up_on_a_dps_that_hangs() {
-    let bed = TestBed::with_healthy_stamp(false).await;
+    let bed = AzureBed::with_healthy_stamp(false).await;
     bed.hang_first_scope().await;
     bed.seed_in_second_scope("new-", 3).await;
     bed.client.start_sweep(v1::StartSweepRequest::default()).await.unwrap();
@@ -203,7 +203,7 @@ async fn sweep_gives_up_on_a_dps_that_hangs() {
 
 #[tokio::test]
 async fn sweep_waits_for_a_dps_that_has_answered_another_listing() {
-    let bed = TestBed::start(emulator()).await;
+    let bed = AzureBed::start(emulator()).await;
     bed.seed_and_assign("known-", A, 10).await;
     // The retries take over five minutes.
     bed.run(fail("dps.group.query", 503, None, 6)).await;
@@ -213,7 +213,7 @@ async fn sweep_waits_for_a_dps_that_has_answered_another_listing() {
 
 #[tokio::test]
 async fn read_through_asks_a_hung_scope_last() {
-    let bed = TestBed::with_healthy_stamp(false).await;
+    let bed = AzureBed::with_healthy_stamp(false).await;
     bed.hang_first_scope().await;
     bed.seed_in_second_scope("new-", 2).await;
     // The first search of the hung scope ends with a failed call.
@@ -229,7 +229,7 @@ async fn read_through_asks_a_hung_scope_last() {
 
 #[tokio::test]
 async fn sweep_retires_no_device_that_a_silent_scope_may_have() {
-    let bed = TestBed::with_healthy_stamp(false).await;
+    let bed = AzureBed::with_healthy_stamp(false).await;
     bed.seed("unit-", A, 2).await;
     bed.finish_sweep().await;
     bed.clock.advance(Duration::from_secs(300));

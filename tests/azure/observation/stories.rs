@@ -5,12 +5,12 @@ use berth_emulator::Command;
 use serde_json::json;
 
 use super::{A, B};
-use crate::test_bed::{DPS, HUBS, SCOPE, TestBed, ids};
+use crate::test_bed::{DPS, HUBS, SCOPE, AzureBed, ids};
 
 const DEVICES: u32 = 10;
 
 struct Story {
-    bed: TestBed,
+    bed: AzureBed,
     has_group: bool,
 }
 
@@ -18,9 +18,9 @@ impl Story {
     /// Starts with all devices on the first hub.
     async fn start(has_group: bool) -> Self {
         let bed = if has_group {
-            TestBed::with_group(DEVICES).await
+            AzureBed::with_group(DEVICES).await
         } else {
-            TestBed::with_individuals(DEVICES).await
+            AzureBed::with_individuals(DEVICES).await
         };
         Self { bed, has_group }
     }

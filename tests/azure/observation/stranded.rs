@@ -7,7 +7,7 @@ use berth_proto::v1::MigrationPhase;
 
 use super::{A, B};
 use crate::app::{Answer, Operation};
-use crate::test_bed::{HUBS, SCOPE, TestBed, device, realistic_emulator};
+use crate::test_bed::{HUBS, SCOPE, AzureBed, device, realistic_emulator};
 use crate::{KEY, gateway};
 
 const SLEEPER: &str = "group-sleeper";
@@ -16,8 +16,8 @@ const FIXED: &str = "fixed";
 const UNSWEPT: &str = "unswept-000000";
 const DEVICES: [&str; 3] = [SLEEPER, FIXED, UNSWEPT];
 
-async fn with_fleet() -> TestBed {
-    let bed = TestBed::real_time(realistic_emulator().without_quotas(), 1).await;
+async fn with_fleet() -> AzureBed {
+    let bed = AzureBed::real_time(realistic_emulator().without_quotas(), 1).await;
     bed.create_group().await;
     bed.register_by_group(SLEEPER).await;
     bed.finish_sweep().await;
@@ -30,7 +30,7 @@ async fn with_fleet() -> TestBed {
     bed
 }
 
-async fn after_evacuation() -> TestBed {
+async fn after_evacuation() -> AzureBed {
     let bed = with_fleet().await;
     bed.set_outage(A, true).await;
     bed.berth(&format!("hub offline {A}")).await;
@@ -43,7 +43,7 @@ async fn after_evacuation() -> TestBed {
 }
 
 /// Calls each device, after any earlier finding has expired.
-async fn answers(bed: &TestBed) -> [Answer; 3] {
+async fn answers(bed: &AzureBed) -> [Answer; 3] {
     bed.pass_minutes(2, 60).await;
     let mut calls = DEVICES.map(|id| Operation::new(bed, id));
     bed.drive(&mut calls, 30).await;
@@ -97,7 +97,7 @@ async fn forgetting_the_evacuation_makes_the_answers_final() {
 
 #[tokio::test]
 async fn offline_standby_leaves_a_deletion_final() {
-    let bed = TestBed::realistic().await;
+    let bed = AzureBed::realistic().await;
     let standby = HUBS[2];
     bed.berth(&format!("hub offline {standby}")).await;
     bed.berth(&format!("device assign {FIXED} --hub {A} --create")).await;

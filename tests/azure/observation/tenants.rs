@@ -9,7 +9,7 @@ use crate::test_bed::HOOK_SECRET;
 const D: &str = HUBS[3];
 const MOVE: &str = "--label tenant=cora --to stamp:t --route cora";
 
-impl TestBed {
+impl AzureBed {
     /// Starts with two devices of the tenant, and one other device on each stamp.
     async fn with_tenant() -> Self {
         let bed = Self::realistic().await;
@@ -86,7 +86,7 @@ impl TestBed {
 
 #[tokio::test]
 async fn advised_move_brings_the_latecomers_to_the_route() {
-    let bed = TestBed::with_tenant().await;
+    let bed = AzureBed::with_tenant().await;
     bed.start_move(
         1,
         &format!("{MOVE} --from stamp:s --scope {SCOPE} --status assigned --nudge-property move"),
@@ -105,7 +105,7 @@ async fn advised_move_brings_the_latecomers_to_the_route() {
 
 #[tokio::test]
 async fn rollback_counts_the_devices_that_a_closed_stamp_sent_to_the_target() {
-    let bed = TestBed::with_tenant().await;
+    let bed = AzureBed::with_tenant().await;
     bed.berth("stamp cordon s").await;
     bed.start_move(1, MOVE).await;
     bed.join("late-", D).await;
@@ -119,7 +119,7 @@ async fn rollback_counts_the_devices_that_a_closed_stamp_sent_to_the_target() {
 
 #[tokio::test]
 async fn abandoned_placement_is_named_after_a_day() {
-    let bed = TestBed::with_tenant().await;
+    let bed = AzureBed::with_tenant().await;
     bed.berth(&format!(
         "device assign lost --hub {A} --scope {SCOPE} --status enrolling --label tenant=cora"
     ))
@@ -133,7 +133,7 @@ async fn abandoned_placement_is_named_after_a_day() {
 
 #[tokio::test]
 async fn group_waits_until_its_hub_list_has_the_target() {
-    let bed = TestBed::with_tenant().await;
+    let bed = AzureBed::with_tenant().await;
     bed.hook_group(&[A], IfMatch::Any).await;
     bed.expect_hub_list_warning(MOVE).await;
     bed.hook_group(&[], IfMatch::Any).await;
@@ -144,7 +144,7 @@ async fn group_waits_until_its_hub_list_has_the_target() {
 
 #[tokio::test]
 async fn enrollment_waits_until_its_hub_list_has_the_target() {
-    let bed = TestBed::with_tenant().await;
+    let bed = AzureBed::with_tenant().await;
     let enrollment = |hubs| bed.hooked(json!({ "registrationId": "other-a-000000" }), hubs);
     bed.dps.put_enrollment(&enrollment(&[A]), &IfMatch::Any).await.unwrap();
     bed.expect_hub_list_warning("other-a-000000 --to hub-d").await;
@@ -156,7 +156,7 @@ async fn enrollment_waits_until_its_hub_list_has_the_target() {
 
 #[tokio::test]
 async fn balance_names_the_routes_of_a_stamp_that_loses_devices() {
-    let bed = TestBed::with_tenant().await;
+    let bed = AzureBed::with_tenant().await;
     assert!(bed.berth("balance --empty hub-a").await.contains("its routes stay (`cora`)"));
     assert!(!bed.berth("balance --empty hub-d").await.contains("routes stay"));
     bed.stop().await;

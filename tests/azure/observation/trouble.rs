@@ -4,10 +4,10 @@ use berth_emulator::Command;
 use berth_tests::process::eventually;
 
 use super::{A, B};
-use crate::test_bed::TestBed;
+use crate::test_bed::AzureBed;
 
 /// The node collects its status once in a second of real time.
-async fn status_with(bed: &TestBed, text: &str) -> String {
+async fn status_with(bed: &AzureBed, text: &str) -> String {
     let status =
         eventually(|| async { Some(bed.berth("status").await).filter(|status| status.contains(text)) });
     status.await.expect(text)
@@ -15,7 +15,7 @@ async fn status_with(bed: &TestBed, text: &str) -> String {
 
 #[tokio::test]
 async fn dead_hub_opens_the_status_and_is_marked_in_the_list() {
-    let bed = TestBed::with_individuals(1).await;
+    let bed = AzureBed::with_individuals(1).await;
     bed.run(Command::Outage { service: A.to_owned(), out: true }).await;
     bed.pass_minutes(2, 5).await;
     let status = status_with(&bed, "WARNING: hub").await;
@@ -30,7 +30,7 @@ async fn dead_hub_opens_the_status_and_is_marked_in_the_list() {
 
 #[tokio::test]
 async fn blocked_move_is_marked_and_its_members_have_not_arrived() {
-    let bed = TestBed::with_group(2).await;
+    let bed = AzureBed::with_group(2).await;
     bed.berth(&format!("evacuate {A} --to {B} --reason test")).await;
     bed.within(2, async || !bed.json("migrate status 1").await["blocker"].is_null()).await;
     let status = status_with(&bed, "(blocked)").await;
@@ -46,7 +46,7 @@ async fn blocked_move_is_marked_and_its_members_have_not_arrived() {
 
 #[tokio::test]
 async fn repeated_evacuation_watches_the_first() {
-    let bed = TestBed::with_group(1).await;
+    let bed = AzureBed::with_group(1).await;
     bed.run(Command::Outage { service: A.to_owned(), out: true }).await;
     let evacuate = format!("evacuate {A} --to {B} --reason test");
     bed.berth(&evacuate).await;
@@ -66,7 +66,7 @@ async fn repeated_evacuation_watches_the_first() {
 
 #[tokio::test]
 async fn empty_drift_list_warns_until_the_leader_has_swept() {
-    let bed = TestBed::realistic().await;
+    let bed = AzureBed::realistic().await;
     assert!(bed.berth("reconcile drift --json").await.contains("has not swept"));
     bed.finish_sweep().await;
     assert_eq!(bed.berth("reconcile drift --json").await, "[]\n");
@@ -75,7 +75,7 @@ async fn empty_drift_list_warns_until_the_leader_has_swept() {
 
 #[tokio::test]
 async fn repeated_evacuation_warns_only_of_another_nudge() {
-    let bed = TestBed::with_individuals(1).await;
+    let bed = AzureBed::with_individuals(1).await;
     let evacuate =
         async |nudge| bed.berth(&format!("evacuate {A} --to {B} --reason test --nudge {nudge}")).await;
     evacuate("first").await;

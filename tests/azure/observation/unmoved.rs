@@ -5,13 +5,13 @@ use berth_azure::hub::Identity;
 use serde_json::{Value, json};
 
 use super::{A, B};
-use crate::test_bed::{TestBed, device};
+use crate::test_bed::{AzureBed, device};
 
 const GATEWAY: &str = "unit-000000";
 
 /// Starts with three devices. The first is a gateway with two children that the directory lacks.
-async fn with_gateway() -> TestBed {
-    let bed = TestBed::with_individuals(3).await;
+async fn with_gateway() -> AzureBed {
+    let bed = AzureBed::with_individuals(3).await;
     let mut gateway = bed.hubs[A].identity(&device(GATEWAY)).await.unwrap();
     gateway.capabilities = serde_json::from_value(json!({ "iotEdge": true })).unwrap();
     let gateway = bed.hubs[A].put_identity(&gateway, &IfMatch::Any).await.unwrap();
@@ -25,7 +25,7 @@ async fn with_gateway() -> TestBed {
 }
 
 /// Returns null if the plan lacks the risk.
-async fn risk(bed: &TestBed, selection: &str, kind: &str) -> Value {
+async fn risk(bed: &AzureBed, selection: &str, kind: &str) -> Value {
     bed.pass_minutes(1, 30).await;
     let plan = bed.json(&format!("migrate plan {selection} --to {B}")).await;
     let risks = plan["risks"].as_array().unwrap();

@@ -7,13 +7,13 @@ use berth_emulator::{Clock as _, Command};
 
 use super::{A, B};
 use crate::app::{Answer, Operation};
-use crate::test_bed::{SCOPE, TestBed, ids};
+use crate::test_bed::{SCOPE, AzureBed, ids};
 
 const ID: &str = "unit-000000";
 
 #[tokio::test]
 async fn sleeping_member_is_called_three_times() {
-    let bed = TestBed::with_individuals(1).await;
+    let bed = AzureBed::with_individuals(1).await;
     bed.berth(&format!("migrate create --from {A} --to {B} --automatic")).await;
     bed.await_instructed(1).await;
     let _hold = bed.clock.hold();
@@ -32,7 +32,7 @@ async fn late_evacuee_is_not_awaited_although_its_check_fails() {
 }
 
 async fn call_late_evacuee(source_verb: &str) {
-    let bed = TestBed::with_individuals(1).await;
+    let bed = AzureBed::with_individuals(1).await;
     bed.run(Command::Outage { service: A.to_owned(), out: true }).await;
     bed.berth(&format!("hub {source_verb} {A}")).await;
     bed.berth(&format!("evacuate {A} --to {B} --source-lost --reason test")).await;
@@ -48,7 +48,7 @@ async fn call_late_evacuee(source_verb: &str) {
 
 #[tokio::test]
 async fn early_call_does_not_block_a_new_device() {
-    let bed = TestBed::realistic().await;
+    let bed = AzureBed::realistic().await;
     bed.berth(&format!("scope update {SCOPE} --read-through true")).await;
     assert_eq!(bed.invoke_within(ID, 10).await.answer(), Answer::NotFound);
     bed.seed("unit-", A, 1).await;
@@ -59,7 +59,7 @@ async fn early_call_does_not_block_a_new_device() {
 
 #[tokio::test]
 async fn early_call_does_not_block_an_enabled_device() {
-    let bed = TestBed::with_individuals(1).await;
+    let bed = AzureBed::with_individuals(1).await;
     bed.set_identities(&[ID.to_owned()], DeviceStatus::Disabled).await;
     assert_eq!(bed.invoke_within(ID, 10).await.answer(), Answer::NotFound);
     bed.set_identities(&[ID.to_owned()], DeviceStatus::Enabled).await;
@@ -70,7 +70,7 @@ async fn early_call_does_not_block_an_enabled_device() {
 
 #[tokio::test]
 async fn reports_that_wait_for_a_registry_spare_dps() {
-    let bed = TestBed::with_individuals(30).await;
+    let bed = AzureBed::with_individuals(30).await;
     let devices = Vec::from_iter(ids("unit-", 30));
     bed.set_identities(&devices, DeviceStatus::Disabled).await;
     let before = bed.count_calls("dps.");

@@ -6,13 +6,13 @@ use berth_emulator::Command;
 use berth_proto::v1::{self, DriftClass, MigrationPhase};
 
 use super::{A, B};
-use crate::test_bed::{TestBed, device, ids};
+use crate::test_bed::{AzureBed, device, ids};
 
 const PUMP: &str = "pump";
 
 /// Starts with a mapped device that is connected to the first hub, and has a copy on the second.
-async fn with_copy() -> TestBed {
-    let bed = TestBed::realistic().await;
+async fn with_copy() -> AzureBed {
+    let bed = AzureBed::realistic().await;
     for hub in [A, B] {
         bed.create_identities(&[PUMP.to_owned()], hub).await;
     }
@@ -22,42 +22,42 @@ async fn with_copy() -> TestBed {
     bed
 }
 
-async fn in_handover() -> TestBed {
+async fn in_handover() -> AzureBed {
     let bed = with_copy().await;
     bed.berth(&format!("migrate create {PUMP} --to {B}")).await;
     bed.berth("migrate start 1 --accept-no-lever").await;
     bed
 }
 
-async fn disconnect(bed: &TestBed, hub: &str) {
+async fn disconnect(bed: &AzureBed, hub: &str) {
     bed.run(Command::Disconnect { hub: hub.to_owned(), device: PUMP.to_owned() }).await;
 }
 
-async fn reconfigure(bed: &TestBed, from: &str, to: &str) {
+async fn reconfigure(bed: &AzureBed, from: &str, to: &str) {
     disconnect(bed, from).await;
     bed.connect(PUMP, to).await;
 }
 
-async fn disable(bed: &TestBed, hub: &str) {
+async fn disable(bed: &AzureBed, hub: &str) {
     let mut identity = bed.hubs[hub].identity(&device(PUMP)).await.unwrap();
     identity.status = Some(DeviceStatus::Disabled);
     bed.hubs[hub].put_identity(&identity, &IfMatch::Any).await.unwrap();
 }
 
-async fn revoke(bed: &TestBed, hub: &str) {
+async fn revoke(bed: &AzureBed, hub: &str) {
     let mut identity = bed.hubs[hub].identity(&device(PUMP)).await.unwrap();
     identity.status = Some(DeviceStatus::Disabled);
     identity.status_reason = Some("stolen".to_owned());
     bed.hubs[hub].put_identity(&identity, &IfMatch::Any).await.unwrap();
 }
 
-async fn drift_after_sweep(bed: &TestBed) -> Vec<DriftClass> {
+async fn drift_after_sweep(bed: &AzureBed) -> Vec<DriftClass> {
     bed.finish_sweep().await;
     let drifts = bed.client.list_drift(v1::ListDriftRequest::default()).await.unwrap().drifts;
     drifts.iter().map(v1::DriftRecord::class).collect()
 }
 
-async fn await_hub(bed: &TestBed, hub: &str) {
+async fn await_hub(bed: &AzureBed, hub: &str) {
     bed.within(2, async || bed.mapping(PUMP).await.hub == hub).await;
 }
 
@@ -138,7 +138,7 @@ async fn disabled_mapping_does_not_follow_a_copy() {
 
 #[tokio::test]
 async fn waiting_members_cost_few_reads_and_a_late_one_is_found() {
-    let bed = TestBed::realistic().await;
+    let bed = AzureBed::realistic().await;
     let pumps = Vec::from_iter(ids("pump-", 150));
     for hub in [A, B] {
         bed.create_identities(&pumps, hub).await;
@@ -289,7 +289,7 @@ async fn rollback_of_a_cut_over_lists_a_member_at_the_target() {
 }
 
 /// Returns a rollback that has ended without a sign of its sleeping member.
-async fn rolled_back_asleep() -> TestBed {
+async fn rolled_back_asleep() -> AzureBed {
     let bed = in_handover().await;
     disconnect(&bed, A).await;
     bed.berth("migrate rollback 1").await;

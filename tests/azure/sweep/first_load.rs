@@ -15,7 +15,7 @@ use berth_emulator::{Clock, Command};
 use berth_tests::emulator::{Devices, EmulatorBuilder};
 
 use super::throttling;
-use crate::test_bed::{DPS, HUBS, SCOPE, SWEEP_TIMEOUT, TestBed, device, emulator, fail};
+use crate::test_bed::{DPS, HUBS, SCOPE, SWEEP_TIMEOUT, AzureBed, device, emulator, fail};
 
 const DEVICES: u32 = 3_000;
 /// Enough devices to tell a query for each from none.
@@ -30,8 +30,8 @@ fn lagging_emulator() -> EmulatorBuilder {
 }
 
 /// Starts with devices of an enrollment group on the first hub.
-async fn group(count: u32) -> TestBed {
-    let bed = TestBed::start(lagging_emulator().devices(Devices::new("d-", count).group("fleet"))).await;
+async fn group(count: u32) -> AzureBed {
+    let bed = AzureBed::start(lagging_emulator().devices(Devices::new("d-", count).group("fleet"))).await;
     let connected = async {
         while bed.run(Command::Status).await["hubs"][0]["connected"] != count {
             tokio::time::sleep(Duration::from_millis(20)).await;
@@ -42,13 +42,13 @@ async fn group(count: u32) -> TestBed {
 }
 
 /// Starts with individually enrolled devices on the first hub. Their registration IDs differ from their device IDs.
-async fn individuals(count: u32) -> TestBed {
-    let bed = TestBed::start(lagging_emulator()).await;
+async fn individuals(count: u32) -> AzureBed {
+    let bed = AzureBed::start(lagging_emulator()).await;
     seed(&bed, 0, count).await;
     bed
 }
 
-async fn seed(bed: &TestBed, first: u32, count: u32) {
+async fn seed(bed: &AzureBed, first: u32, count: u32) {
     let seed = Command::Seed {
         dps: DPS.to_owned(),
         hub: HUBS[0].to_owned(),
@@ -60,7 +60,7 @@ async fn seed(bed: &TestBed, first: u32, count: u32) {
     bed.run(seed).await;
 }
 
-async fn edit_first_enrollment(bed: &TestBed, edit: impl FnOnce(&mut IndividualEnrollment)) {
+async fn edit_first_enrollment(bed: &AzureBed, edit: impl FnOnce(&mut IndividualEnrollment)) {
     let id = RegistrationId::new(FIRST_ID).unwrap();
     let mut enrollment = bed.dps.enrollment(&id).await.unwrap();
     enrollment.attestation = bed.dps.attestation(&id).await.unwrap();
@@ -68,18 +68,18 @@ async fn edit_first_enrollment(bed: &TestBed, edit: impl FnOnce(&mut IndividualE
     bed.dps.put_enrollment(&enrollment, &IfMatch::Any).await.unwrap();
 }
 
-async fn disable_first_identity(bed: &TestBed, reason: &str) {
+async fn disable_first_identity(bed: &AzureBed, reason: &str) {
     let mut identity = bed.hubs[HUBS[0]].identity(&device(FIRST)).await.unwrap();
     identity.status = Some(DeviceStatus::Disabled);
     identity.status_reason = Some(reason.to_owned());
     bed.hubs[HUBS[0]].put_identity(&identity, &IfMatch::Any).await.unwrap();
 }
 
-async fn copy_identity(bed: &TestBed, id: &str, hub: &str) {
+async fn copy_identity(bed: &AzureBed, id: &str, hub: &str) {
     bed.hubs[hub].put_identity(&Identity::new(device(id)), &IfMatch::Absent).await.unwrap();
 }
 
-async fn move_first(bed: &TestBed, hub: &str) {
+async fn move_first(bed: &AzureBed, hub: &str) {
     bed.run(Command::Place {
         dps: DPS.to_owned(),
         registration_id: FIRST_ID.to_owned(),
@@ -89,37 +89,37 @@ async fn move_first(bed: &TestBed, hub: &str) {
 }
 
 /// Counts the calls to DPS, the identity reads and the twin reads.
-fn calls(bed: &TestBed) -> u64 {
+fn calls(bed: &AzureBed) -> u64 {
     let counts =
         |name: &str| name.starts_with("dps.") || ["hub.identity.get", "hub.twin.get"].contains(&name);
     bed.azure.calls().iter().filter(|((name, _), _)| counts(name)).map(|(_, count)| count).sum()
 }
 
 /// Runs a sweep after the queries have caught up. Returns its report and its calls.
-async fn sweep_with(bed: &TestBed, request: v1::StartSweepRequest) -> (v1::Sweep, u64) {
+async fn sweep_with(bed: &AzureBed, request: v1::StartSweepRequest) -> (v1::Sweep, u64) {
     bed.clock.advance(QUERY_LAG);
     let before = calls(bed);
     let sweep = bed.sweep(request).await;
     (sweep, calls(bed) - before)
 }
 
-async fn sweep(bed: &TestBed) -> (v1::Sweep, u64) {
+async fn sweep(bed: &AzureBed) -> (v1::Sweep, u64) {
     sweep_with(bed, v1::StartSweepRequest::default()).await
 }
 
-fn evidence(bed: &TestBed, id: &str) -> EvidenceSource {
+fn evidence(bed: &AzureBed, id: &str) -> EvidenceSource {
     bed.node.directory().newest().device(&id.parse().unwrap()).unwrap().expect(id).evidence.source
 }
 
 /// Asserts that DPS has put the first device on `hub`.
-async fn assert_dps_decided(bed: &TestBed, hub: &str) {
+async fn assert_dps_decided(bed: &AzureBed, hub: &str) {
     let mapping = bed.mapping(FIRST).await;
     assert_eq!((mapping.hub.as_str(), mapping.registration_id.as_str()), (hub, FIRST_ID));
     assert_eq!(evidence(bed, FIRST), EvidenceSource::Dps);
 }
 
 /// Asserts the cost of a first load and of the next sweep, under Azure's quotas.
-async fn assert_cheap_load(bed: &TestBed) {
+async fn assert_cheap_load(bed: &AzureBed) {
     let devices = u64::from(DEVICES);
     bed.run(throttling(true)).await;
     let (first, calls) = sweep(bed).await;

@@ -9,7 +9,7 @@ use berth_lab::bench::round::median;
 use tokio::time::sleep;
 
 use self::app::{App, FirstStep, Route};
-use self::world::{REGIONS, World};
+use self::world::{REGIONS, RegionWorld};
 use crate::load;
 
 const CALLS_PER_ROUND: usize = 15;
@@ -17,7 +17,7 @@ const CALLS_PER_ROUND: usize = 15;
 const PAUSE: Duration = Duration::from_millis(10);
 
 pub async fn run(binary: &str, rounds: u32) {
-    let world = World::start(binary).await;
+    let world = RegionWorld::start(binary).await;
     for (region, name) in REGIONS.into_iter().enumerate() {
         world.place_clients(region);
         let mut apps = vec![("cache".to_owned(), App::with_cache(&world, region))];

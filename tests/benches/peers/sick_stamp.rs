@@ -17,11 +17,11 @@ use tokio::task::JoinSet;
 use tokio::time::sleep;
 
 use self::trouble::Trouble;
-use self::world::{World, device};
+use self::world::{StampWorld, device};
 use crate::moves::dev::Counts;
 use crate::moves::gateway::{Outcome, TWIN_READ, TWIN_WRITE};
 
-/// The names of [`World::sides`]. Each side calls the healthy hub with its own index.
+/// The names of [`StampWorld::sides`]. Each side calls the healthy hub with its own index.
 const SIDES: [&str; 2] = ["gateway", "Follow"];
 /// A side and a kind of call.
 const ROWS: [(usize, Kind); 6] = [
@@ -68,7 +68,7 @@ pub async fn run(binary: &str, rounds: u32) -> ExitCode {
         let mut runs = Vec::new();
         // They start in turn, so that two gateways cannot choose the same free port.
         for trouble in Trouble::ALL {
-            runs.push(measure(Arc::new(World::start(binary).await), trouble));
+            runs.push(measure(Arc::new(StampWorld::start(binary).await), trouble));
         }
         for (all, calls) in results.iter_mut().zip(join_all(runs).await) {
             all.extend(calls);
@@ -123,7 +123,7 @@ fn report(row: (usize, Kind), calls: &[Call]) -> Option<String> {
     }
 }
 
-async fn measure(world: Arc<World>, trouble: Trouble) -> Vec<Call> {
+async fn measure(world: Arc<StampWorld>, trouble: Trouble) -> Vec<Call> {
     // A new leader's budgets fill in this time.
     sleep(Duration::from_secs(5)).await;
     let mut calls = call_healthy_stamp(&world, &[Phase::Quiet]).await;
@@ -140,7 +140,7 @@ async fn measure(world: Arc<World>, trouble: Trouble) -> Vec<Call> {
 }
 
 /// A call starts on time, even if earlier ones still wait. The rows take turns.
-async fn call_healthy_stamp(world: &Arc<World>, phases: &[Phase]) -> Vec<Call> {
+async fn call_healthy_stamp(world: &Arc<StampWorld>, phases: &[Phase]) -> Vec<Call> {
     let mut ticks = tokio::time::interval(PERIOD / ROWS.len() as u32);
     let mut calls = JoinSet::new();
     for &phase in phases {
@@ -155,7 +155,7 @@ async fn call_healthy_stamp(world: &Arc<World>, phases: &[Phase]) -> Vec<Call> {
 }
 
 /// Makes a row's `nth` call. A hub's first device stays, and each of the others moves once.
-async fn call(world: &World, (side, kind): (usize, Kind), nth: usize) -> Outcome {
+async fn call(world: &StampWorld, (side, kind): (usize, Kind), nth: usize) -> Outcome {
     let hub = side;
     match kind {
         Kind::Plain => world.sides[side].call(device(hub, 0), TWIN_READ).await,

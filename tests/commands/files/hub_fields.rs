@@ -3,16 +3,16 @@
 use serde_json::{Value, json};
 
 use super::{fields, import};
-use crate::TestBed;
+use crate::CommandBed;
 
-fn hub(bed: &TestBed, id: &str) -> Value {
+fn hub(bed: &CommandBed, id: &str) -> Value {
     fields(bed, id, &["hub"])[0].clone()
 }
 
 #[test]
 fn cosmos_documents_keep_their_hubs_with_any_name_of_a_column() {
     for name in ["iotHubHostName", "IoTHubHostName", "iot_hub_name", "Hub Host Name"] {
-        let bed = TestBed::with_topology();
+        let bed = CommandBed::with_topology();
         for flags in [&[][..], &["--hub", "h1.example"]] {
             let id = |no| format!("lift-{}-{no}", flags.len());
             let records = json!([
@@ -27,14 +27,14 @@ fn cosmos_documents_keep_their_hubs_with_any_name_of_a_column() {
 
 #[test]
 fn cosmos_document_without_a_known_hub_field_warns() {
-    let bed = TestBed::with_topology();
+    let bed = CommandBed::with_topology();
     let records = json!([{"deviceId": "lift", "hubUrl": "h2.example", "_etag": "1"}]);
     import(&bed, &records, &["--hub", "h1.example"]).assert_exit(0, &["`hubUrl`"]);
 }
 
 #[test]
 fn other_fields_of_a_cosmos_document_give_no_warning() {
-    let bed = TestBed::with_topology();
+    let bed = CommandBed::with_topology();
     let records = json!([{"id": "lift", "floor": 3, "_rid": "x", "_etag": "1", "_ts": 1}]);
     let output = import(&bed, &records, &["--hub", "h1.example"]);
     assert!(!output.err.contains("unknown fields"), "{}", output.err);
@@ -43,7 +43,7 @@ fn other_fields_of_a_cosmos_document_give_no_warning() {
 
 #[test]
 fn alias_is_ignored_beside_a_hub_field() {
-    let bed = TestBed::with_topology();
+    let bed = CommandBed::with_topology();
     for name in ["hub", "hubName", "iotHub", "assignedHub"] {
         let records =
             json!([{"deviceId": name, name: "h1.example", "iotHubHostName": "h2.example", "iotHubName": 7}]);
@@ -54,7 +54,7 @@ fn alias_is_ignored_beside_a_hub_field() {
 
 #[test]
 fn empty_hub_field_hides_no_alias() {
-    let bed = TestBed::with_topology();
+    let bed = CommandBed::with_topology();
     for (id, empty) in [("null", Value::Null), ("blank", json!(""))] {
         let records = json!([{"deviceId": format!("fan-{id}"), "hub": empty, "hubHostName": "h2.example"}]);
         import(&bed, &records, &["--hub", "h1.example"]).assert_exit(0, &[]);
@@ -64,7 +64,7 @@ fn empty_hub_field_hides_no_alias() {
 
 #[test]
 fn alias_is_ignored_in_an_enrollment() {
-    let bed = TestBed::with_topology();
+    let bed = CommandBed::with_topology();
     bed.json(&["scope", "create", "0ne1"]);
     bed.json(&["device", "assign", "fan", "--hub", "h1.example"]);
     let records = json!([
@@ -76,7 +76,7 @@ fn alias_is_ignored_in_an_enrollment() {
 
 #[test]
 fn host_name_beside_a_registration_id_counts_only_in_a_cosmos_document() {
-    let bed = TestBed::with_topology();
+    let bed = CommandBed::with_topology();
     bed.json(&["scope", "create", "0ne1"]);
     let records = json!([
         {"deviceId": "trimmed", "registrationId": "trimmed", "iotHubHostName": "h2.example"},
@@ -89,7 +89,7 @@ fn host_name_beside_a_registration_id_counts_only_in_a_cosmos_document() {
 
 #[test]
 fn empty_alias_leaves_the_default_hub() {
-    let bed = TestBed::with_topology();
+    let bed = CommandBed::with_topology();
     let records = json!([{"deviceId": "fan", "iotHubHostName": null, "iotHubName": " "}]);
     import(&bed, &records, &["--hub", "h2.example"]).assert_exit(0, &[]);
     assert_eq!(hub(&bed, "fan"), "h2.example");
@@ -97,7 +97,7 @@ fn empty_alias_leaves_the_default_hub() {
 
 #[test]
 fn two_aliases_warn_only_if_they_name_different_hubs() {
-    let bed = TestBed::with_topology();
+    let bed = CommandBed::with_topology();
     for (short, is_conflict) in [("H2", false), ("h1", true)] {
         let records = json!([{"deviceId": short, "iotHubName": short, "iotHubHostName": "h2.example"}]);
         let output = import(&bed, &records, &[]);
@@ -108,7 +108,7 @@ fn two_aliases_warn_only_if_they_name_different_hubs() {
 
 #[test]
 fn trimmed_enrollment_moves_no_device_in_any_spelling() {
-    let bed = TestBed::with_topology();
+    let bed = CommandBed::with_topology();
     bed.json(&["scope", "create", "0ne1"]);
     let records = json!([
         {"DeviceId": "pascal", "RegistrationId": "pascal", "IotHubHostName": "h2.example"},

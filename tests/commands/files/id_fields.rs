@@ -3,17 +3,17 @@
 use serde_json::json;
 
 use super::{fields, import};
-use crate::TestBed;
+use crate::CommandBed;
 
 const SERIAL: [&str; 4] = ["--hub", "h1.example", "--id-column", "serial"];
 
-fn exists(bed: &TestBed, id: &str) -> bool {
+fn exists(bed: &CommandBed, id: &str) -> bool {
     bed.berth(&["device", "get", id]).code == 0
 }
 
 #[test]
 fn import_creates_the_device_in_the_named_field() {
-    let bed = TestBed::with_topology();
+    let bed = CommandBed::with_topology();
     let records =
         json!([{"id": "row-1", "Serial": "press-1"}, {"id": 2, "Serial": "press-2", "hub": "h2.example"}]);
     import(&bed, &records, &SERIAL).assert_exit(0, &[]);
@@ -23,7 +23,7 @@ fn import_creates_the_device_in_the_named_field() {
 
 #[test]
 fn removal_takes_the_device_in_the_named_field() {
-    let bed = TestBed::with_topology();
+    let bed = CommandBed::with_topology();
     import(&bed, &json!(["new", "old"]), &SERIAL).assert_exit(0, &[]);
     let file = bed.file("swap.jsonl", r#"{"deviceId":"new","replacedDeviceId":"old"}"#);
     bed.json(&["device", "remove", "--ids-file", &file, "--id-column", "replacedDeviceId", "--yes"]);
@@ -32,7 +32,7 @@ fn removal_takes_the_device_in_the_named_field() {
 
 #[test]
 fn record_without_the_named_field_stops_a_removal() {
-    let bed = TestBed::with_topology();
+    let bed = CommandBed::with_topology();
     import(&bed, &json!(["a", "b"]), &SERIAL).assert_exit(0, &[]);
     let file = bed.file("list.json", r#"[{"serial":"a"},{"deviceId":"b"}]"#);
     let remove = ["device", "remove", "--ids-file", &file, "--id-column", "serial", "--yes"];
@@ -42,7 +42,7 @@ fn record_without_the_named_field_stops_a_removal() {
 
 #[test]
 fn page_in_an_unknown_form_is_refused() {
-    let bed = TestBed::with_topology();
+    let bed = CommandBed::with_topology();
     for page in [
         json!({"content": [{"id": "a", "serial": "a"}], "total": 5}),
         json!({"content": [{"id": "a", "serial": "a"}], "id": "request-1"}),

@@ -5,14 +5,14 @@ use std::fs;
 use serde_json::{Value, json};
 
 use super::fields;
-use crate::TestBed;
+use crate::CommandBed;
 use crate::migrate::bed_with_devices;
 
-pub(super) fn run(bed: &TestBed, line: &str) -> Value {
+pub(super) fn run(bed: &CommandBed, line: &str) -> Value {
     bed.json(&Vec::from_iter(line.split_whitespace()))
 }
 
-fn export(bed: &TestBed, format: &str) -> String {
+fn export(bed: &CommandBed, format: &str) -> String {
     bed.file("export", &bed.berth(&["export", "--format", format]).out)
 }
 
@@ -22,7 +22,7 @@ fn edit(file: &str, from: &str, to: &str) {
 
 /// Asserts that a dry run and then the import print exactly one warning for each fragment.
 #[track_caller]
-fn import(bed: &TestBed, file: &str, flags: &str, fragments: &[&str]) -> Value {
+fn import(bed: &CommandBed, file: &str, flags: &str, fragments: &[&str]) -> Value {
     let args = Vec::from_iter(["import", file].into_iter().chain(flags.split_whitespace()));
     let outputs = ["--dry-run", "--json"].map(|flag| bed.berth(&[&args[..], &[flag]].concat()));
     for output in &outputs {
@@ -32,7 +32,7 @@ fn import(bed: &TestBed, file: &str, flags: &str, fragments: &[&str]) -> Value {
     serde_json::from_str(&outputs[1].out).unwrap()
 }
 
-fn bed_with_older_export(format: &str) -> (TestBed, String) {
+fn bed_with_older_export(format: &str) -> (CommandBed, String) {
     let bed = bed_with_devices(5);
     run(&bed, "device assign d0 --label ring=1");
     let file = export(&bed, format);
@@ -43,7 +43,7 @@ fn bed_with_older_export(format: &str) -> (TestBed, String) {
     (bed, file)
 }
 
-fn bed_with_scope() -> TestBed {
+fn bed_with_scope() -> CommandBed {
     let bed = bed_with_devices(2);
     run(&bed, "scope create 0ne1");
     run(&bed, "device assign d0 --scope 0ne1");
@@ -241,7 +241,7 @@ fn older_list_of_dps_names_the_devices_that_it_moves() {
     import(&bed, &file, "--scope 0ne1", &[]);
 }
 
-fn bed_with_dps(scopes: &[&str]) -> TestBed {
+fn bed_with_dps(scopes: &[&str]) -> CommandBed {
     let bed = bed_with_devices(1);
     for scope in scopes {
         let topology = format!(

@@ -6,7 +6,7 @@ use proptest::prelude::*;
 use serde_json::{Value, json};
 
 use super::overwrites::run;
-use crate::TestBed;
+use crate::CommandBed;
 use crate::migrate::bed_with_devices;
 
 /// The steps leave one more device alone, so that no import is a restore.
@@ -45,7 +45,7 @@ fn step() -> impl Strategy<Value = Step> {
     ]
 }
 
-fn export(bed: &TestBed) -> Directory {
+fn export(bed: &CommandBed) -> Directory {
     let rows: Vec<Value> = serde_json::from_value(run(bed, "export")).unwrap();
     rows.into_iter().map(|row| (row["device_id"].as_str().unwrap().to_owned(), row)).collect()
 }
@@ -54,7 +54,7 @@ fn labels(row: &Value) -> impl Iterator<Item = (&String, &Value)> {
     row["labels"].as_object().into_iter().flatten()
 }
 
-fn check_import(bed: &TestBed, rows: &Directory, is_safe: bool, keeps_labels: bool) {
+fn check_import(bed: &CommandBed, rows: &Directory, is_safe: bool, keeps_labels: bool) {
     let file = bed.file("rows.json", &json!(Vec::from_iter(rows.values())).to_string());
     let mut args = vec!["import", &file];
     args.extend(is_safe.then_some("--if-exists=unchanged"));

@@ -26,14 +26,14 @@ const WRITE: Call = ("PATCH /twins/ID", "{}");
 const BULK: Call = ("POST /devices", r#"[{"id":"ID","importMode":"updateTwin","tags":{"a":1}}]"#);
 
 /// The gateway finds all hubs at `hub.test:8000`, and its proxy at `proxy.test:8000`.
-struct Fleet {
+struct NamedHubs {
     gateway: Service,
     signature: String,
     azure: Azure,
     _cluster: Cluster,
 }
 
-impl Fleet {
+impl NamedHubs {
     async fn start(uses_tls: bool, proxy: &str) -> Self {
         let azure = Azure::start(&HUBS.map(str::to_owned), 1).await;
         let options = ClusterOptions { extra_config: azure.node_config(), ..ClusterOptions::production() };
@@ -111,7 +111,7 @@ impl Fleet {
 async fn gateway_reaches_a_hub_past_silent_addresses() {
     let Some(namespace) = Namespace::enter(|| ()) else { return };
     namespace.publish(&[SILENT_V6, SILENT_V4, "127.0.1.1"].map(|address| format!("{address} hub.test")));
-    let fleet = Fleet::start_reachable().await;
+    let fleet = NamedHubs::start_reachable().await;
     fleet.wait_for_success(READ).await;
     fleet.send_message().await.unwrap();
 }
@@ -120,7 +120,7 @@ async fn gateway_reaches_a_hub_past_silent_addresses() {
 async fn gateway_opens_a_connection_to_a_hub_while_dns_is_silent() {
     let Some(namespace) = Namespace::enter(|| ()) else { return };
     namespace.publish(&["127.0.1.1 hub.test".to_owned()]);
-    let fleet = Fleet::start_reachable().await;
+    let fleet = NamedHubs::start_reachable().await;
     fleet.wait_for_success(READ).await;
 
     namespace.drop_packets("udp dport 53");
@@ -132,7 +132,7 @@ async fn gateway_opens_a_connection_to_a_hub_while_dns_is_silent() {
 async fn call_to_a_silent_hub_did_not_run() {
     let Some(namespace) = Namespace::enter(|| ()) else { return };
     namespace.publish(&[format!("{SILENT_V4} hub.test")]);
-    Fleet::start(false, "").await.assert_no_call_runs().await;
+    NamedHubs::start(false, "").await.assert_no_call_runs().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -140,7 +140,7 @@ async fn call_did_not_run_if_the_tls_handshake_hangs() {
     let Some(namespace) = Namespace::enter(|| ()) else { return };
     namespace.publish(&["127.0.1.1 hub.test".to_owned()]);
     let _hub = TcpListener::bind("127.0.1.1:8000").await.unwrap();
-    Fleet::start(true, "").await.assert_no_call_runs().await;
+    NamedHubs::start(true, "").await.assert_no_call_runs().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -148,7 +148,7 @@ async fn call_did_not_run_if_the_tunnel_hangs_behind_a_silent_address() {
     let Some(namespace) = Namespace::enter(|| ()) else { return };
     namespace.publish(&[SILENT_V6, "127.0.1.1"].map(|address| format!("{address} proxy.test")));
     let proxy = TcpListener::bind("127.0.1.1:8000").await.unwrap();
-    Fleet::start(true, "http://proxy.test:8000").await.assert_no_call_runs().await;
+    NamedHubs::start(true, "http://proxy.test:8000").await.assert_no_call_runs().await;
 
     let (mut tunnel, _) = tokio::time::timeout(WAIT_TIMEOUT, proxy.accept()).await.unwrap().unwrap();
     let mut method = [0; 7];
@@ -160,7 +160,7 @@ async fn call_did_not_run_if_the_tunnel_hangs_behind_a_silent_address() {
 async fn call_on_a_reused_connection_may_have_run() {
     let Some(namespace) = Namespace::enter(|| ()) else { return };
     namespace.publish(&["127.0.1.1 hub.test".to_owned()]);
-    let fleet = Fleet::start_reachable().await;
+    let fleet = NamedHubs::start_reachable().await;
     fleet.wait_for_success(METHOD).await;
     fleet.wait_for_success(WRITE).await;
     fleet.send_message().await.unwrap();

@@ -40,7 +40,7 @@ pub struct Event {
     pub after: Option<DeviceState>,
 }
 
-pub struct Bed {
+pub struct ChangeLogBed {
     image: Option<Image>,
     pub model: Model,
     pub revisions: BTreeMap<u64, Past>,
@@ -48,7 +48,7 @@ pub struct Bed {
     restores: u64,
 }
 
-impl Bed {
+impl ChangeLogBed {
     pub fn new(feature_level: u32) -> Self {
         let (model, revisions) = (Model::default(), BTreeMap::new());
         let mut bed = Self { image: None, model, revisions, now: START_TIME, restores: 0 };
@@ -334,7 +334,7 @@ impl Consumer {
         self.stream.take_if(|_| breaks);
     }
 
-    pub fn consume(&mut self, bed: &Bed, steps: usize) {
+    pub fn consume(&mut self, bed: &ChangeLogBed, steps: usize) {
         for _ in 0..steps {
             match self.step(bed) {
                 Err(HistoryError::Trimmed(oldest)) => {
@@ -346,7 +346,7 @@ impl Consumer {
         }
     }
 
-    fn step(&mut self, bed: &Bed) -> Result<(), HistoryError> {
+    fn step(&mut self, bed: &ChangeLogBed) -> Result<(), HistoryError> {
         let newest = bed.snapshot();
         if self.stream.is_none() {
             let (revision, initial) = self.resume.unwrap_or((newest.revision(), true));
@@ -380,7 +380,7 @@ impl Consumer {
         assert!(is_equal, "events differ from the table {expected:?}: {:?}", self.table);
     }
 
-    pub fn check_final(&mut self, bed: &Bed) {
+    pub fn check_final(&mut self, bed: &ChangeLogBed) {
         while !self.stream.as_ref().is_some_and(|(watcher, _)| watcher.has_passed(bed.model.revision)) {
             self.consume(bed, 1);
         }

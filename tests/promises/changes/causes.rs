@@ -9,22 +9,22 @@ use berth_proto::v1;
 use berth_store::machine::{Selection, Start};
 use berth_tests::strategies::{HUBS, anonymous};
 
-use super::bed::Bed;
+use super::bed::ChangeLogBed;
 use crate::moves::run::cut_over;
 
 fn by(actor: &str, reason: &str, command: Command) -> Proposal {
     Proposal { actor: actor.to_owned(), reason: reason.to_owned(), ..anonymous(command) }
 }
 
-fn staged(mode: Mode) -> Bed {
-    let mut bed = Bed::new(5);
+fn staged(mode: Mode) -> ChangeLogBed {
+    let mut bed = ChangeLogBed::new(5);
     let spec = MigrationSpec { mode, ..cut_over(Target::Hub(HUBS[3].parse().unwrap())) };
     bed.stage(by("anna", "consolidate", Command::CreateMigration(Box::new(spec))), 1, 3).unwrap();
     bed
 }
 
 /// Returns the cause of the newest change.
-fn step(bed: &mut Bed, actor: &str, reason: &str, action: MigrationAction) -> v1::Change {
+fn step(bed: &mut ChangeLogBed, actor: &str, reason: &str, action: MigrationAction) -> v1::Change {
     let step = MigrationStep { migration: MigrationNo(1), expected: None, action };
     bed.propose(&by(actor, reason, Command::Migration(step))).unwrap();
     bed.read(&Selection::default(), Start::Last(1)).unwrap().remove(0).message.change.unwrap()
@@ -39,7 +39,7 @@ fn words(change: &v1::Change) -> (&str, &str, &str, bool) {
 fn handover_names_its_operator_and_dps() {
     let mut bed = staged(Mode::Handover);
     step(&mut bed, "ben", "", MigrationAction::Start { accepts_no_lever: true });
-    let observe = |bed: &mut Bed, event| {
+    let observe = |bed: &mut ChangeLogBed, event| {
         let device = "D0".parse().unwrap();
         let epoch = bed.model.device(&device).unwrap().epoch;
         let update =

@@ -5,13 +5,13 @@ use berth_core::migration::{
 };
 use berth_core::{Command, MemberEvent, MigrationAction, PlaceState, Timestamp};
 
-use super::{FORCE_START, TestBed, evacuation, spec};
+use super::{FORCE_START, LifecycleBed, evacuation, spec};
 
 #[test]
 fn resume_resets_failure_count() {
     let quarter = SHARE_PARTS / 4;
     let rule = AbortRule { failed_parts: Some(quarter), late: None, rolls_back: false };
-    let mut bed = TestBed::new();
+    let mut bed = LifecycleBed::new();
     let ramp = Ramp { abort: Some(rule), ..Ramp::default() };
     bed.stage(Mode::Handover, ramp, &["d1", "d2", "d3"], None);
     bed.act(FORCE_START).unwrap();
@@ -35,7 +35,7 @@ fn resume_resets_failure_count() {
 fn only_failures_in_released_waves_count() {
     let rule = AbortRule { failed_parts: Some(SHARE_PARTS / 2), late: None, rolls_back: false };
     let ramp = Ramp { abort: Some(rule), ..Ramp::default() };
-    let mut bed = TestBed::new();
+    let mut bed = LifecycleBed::new();
     let canary =
         MigrationSpec { waves: vec![WaveSize::Devices(1), WaveSize::Rest], ..spec(Mode::Handover, ramp) };
     bed.stage_with_spec(canary, &[("d1", 0), ("d2", 1), ("d3", 1)], None);
@@ -55,7 +55,7 @@ fn only_failures_in_released_waves_count() {
 #[test]
 fn member_is_late_only_after_time_limit() {
     let rule = AbortRule { failed_parts: None, late: Some((SHARE_PARTS / 2, 80)), rolls_back: false };
-    let mut bed = TestBed::new();
+    let mut bed = LifecycleBed::new();
     let ramp = Ramp { abort: Some(rule), ..Ramp::default() };
     bed.stage(Mode::Handover, ramp, &["d0", "d1", "d2", "d3"], None);
     bed.act(FORCE_START).unwrap();
@@ -79,7 +79,7 @@ fn member_is_late_only_after_time_limit() {
 fn settling_handover_can_be_paused() {
     let rule = AbortRule { failed_parts: None, late: Some((0, 80)), rolls_back: false };
     let ramp = Ramp { abort: Some(rule), ready_parts: SHARE_PARTS / 4, ..Ramp::default() };
-    let mut bed = TestBed::new();
+    let mut bed = LifecycleBed::new();
     bed.stage(Mode::Handover, ramp, &["d0", "d1", "d2"], None);
     bed.act(FORCE_START).unwrap();
     bed.record(MemberEvent::Instructed, &["d0", "d1"]);
@@ -112,7 +112,7 @@ fn useless_or_unsafe_abort_rule_is_rejected() {
         (spec(Mode::CutOver, ramp(true)), None),
         (MigrationSpec { waves, ..spec(Mode::CutOver, ramp(false)) }, None),
     ] {
-        let rejection = TestBed::new().propose(Command::CreateMigration(Box::new(spec))).err();
+        let rejection = LifecycleBed::new().propose(Command::CreateMigration(Box::new(spec))).err();
         let message = rejection.map(|rejection| rejection.to_string());
         assert_eq!(message.is_some(), problem.is_some(), "{message:?}");
         assert!(problem.is_none_or(|problem| message.unwrap_or_default().contains(problem)), "{problem:?}");
@@ -122,7 +122,7 @@ fn useless_or_unsafe_abort_rule_is_rejected() {
 #[test]
 fn uninstructed_members_do_not_hide_late_member() {
     let rule = AbortRule { failed_parts: None, late: Some((0, 80)), rolls_back: false };
-    let mut bed = TestBed::new();
+    let mut bed = LifecycleBed::new();
     bed.stage(Mode::Handover, Ramp { abort: Some(rule), ..Ramp::default() }, &["d1", "d2", "d3"], None);
     bed.act(FORCE_START).unwrap();
     bed.record(MemberEvent::Instructed, &["d1"]);
@@ -139,7 +139,7 @@ fn uninstructed_members_do_not_hide_late_member() {
 #[test]
 fn cut_over_aborts_on_unconfirmed_members() {
     let rule = AbortRule { failed_parts: None, late: Some((SHARE_PARTS / 2, 80)), rolls_back: true };
-    let mut bed = TestBed::new();
+    let mut bed = LifecycleBed::new();
     bed.stage(Mode::CutOver, Ramp { abort: Some(rule), ..Ramp::default() }, &["d1", "d2", "d3"], None);
     bed.act(FORCE_START).unwrap();
     bed.record(MemberEvent::Instructed, &["d1", "d2", "d3"]);
@@ -155,12 +155,12 @@ fn cut_over_aborts_on_unconfirmed_members() {
 #[test]
 fn remarks_do_not_evict_resume_time() {
     let rule = AbortRule { failed_parts: None, late: Some((0, 3_600)), rolls_back: true };
-    let mut bed = TestBed::new();
+    let mut bed = LifecycleBed::new();
     bed.stage(Mode::Handover, Ramp { abort: Some(rule), ..Ramp::default() }, &["d1"], None);
     bed.act(FORCE_START).unwrap();
     bed.record(MemberEvent::Instructed, &["d1"]);
     let instructed_at = bed.now;
-    let remark = |bed: &mut TestBed| bed.act(MigrationAction::Remark).unwrap();
+    let remark = |bed: &mut LifecycleBed| bed.act(MigrationAction::Remark).unwrap();
     // Fill the pinned history entries, so that the resume could be evicted.
     (0..10).for_each(|_| remark(&mut bed));
     bed.now = Timestamp(instructed_at.0 + 3_000_000);
@@ -180,7 +180,7 @@ fn remarks_do_not_evict_resume_time() {
 #[test]
 fn remark_does_not_restart_time_limit() {
     let rule = AbortRule { failed_parts: None, late: Some((0, 10)), rolls_back: false };
-    let mut bed = TestBed::new();
+    let mut bed = LifecycleBed::new();
     bed.stage(Mode::Handover, Ramp { abort: Some(rule), ..Ramp::default() }, &["d1"], None);
     assert!(bed.act(MigrationAction::Remark).is_err(), "the migration has not started");
     bed.act(FORCE_START).unwrap();

@@ -59,12 +59,12 @@ pub enum MigrationKind {
     Evacuation,
 }
 
-pub struct Cluster {
+pub struct ModelDirectory {
     pub model: Model,
     pub now: Timestamp,
 }
 
-impl Cluster {
+impl ModelDirectory {
     /// With two waves, each device has its own.
     pub fn new(kind: MigrationKind, waves: u16, feature_level: u32) -> Self {
         let mut cluster = Self { model: Model::default(), now: Timestamp(1_700_000_000_000) };

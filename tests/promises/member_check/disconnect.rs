@@ -7,7 +7,7 @@ use berth_core::reconcile::ObservedIdentity::{self, Disabled, Enabled, Marked, M
 use berth_core::{HubNo, Timestamp};
 
 use super::cluster::{HUBS, SOURCE};
-use super::simulation::Simulation;
+use super::simulation::MemberModel;
 
 /// A device's identity at each hub, with its etag.
 #[derive(Debug)]
@@ -73,7 +73,7 @@ pub struct RunningDisconnect {
     since: Timestamp,
 }
 
-impl Simulation {
+impl MemberModel {
     /// The operator disables the identity with a reason of their own, or enables it again.
     pub fn toggle_revocation(&mut self, index: usize) {
         self.outside_events += 1;

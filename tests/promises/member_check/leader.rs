@@ -21,7 +21,7 @@ use berth_core::{Command, Epoch, HubNo, MemberEvent, Timestamp};
 use super::cluster::{DEVICES, SOURCE, TARGET};
 use super::device::{EnrollmentKind, Firmware};
 use super::disconnect::RunningDisconnect;
-use super::simulation::Simulation;
+use super::simulation::MemberModel;
 
 /// The leader's memory of one device. A leader change clears it.
 #[derive(Default)]
@@ -61,7 +61,7 @@ fn failed(failure: CheckFailure) -> CheckObservation {
     CheckObservation::Failed { failure, problem: String::new(), retry_after: Duration::from_secs(1) }
 }
 
-impl Simulation {
+impl MemberModel {
     pub fn judge(&self, index: usize, trigger: VerifyTrigger) -> Verdict {
         self.cluster.judge(index, &self.devices[index].registration(), trigger)
     }

@@ -7,9 +7,9 @@ use berth_core::{MemberEvent, Status};
 
 use super::cluster::{DEVICES, MigrationKind, SOURCE, TARGET, THIRD};
 use super::device::{EnrollmentKind, Firmware};
-use super::simulation::Simulation;
+use super::simulation::MemberModel;
 
-impl Simulation {
+impl MemberModel {
     /// Holds after every step, except while a restored directory is out of date.
     pub fn assert_safety(&self) {
         let counted = (0..DEVICES).filter(|index| self.is_counted(*index)).count();

@@ -10,7 +10,7 @@ use berth_core::{
     Remove, Status, WaveNo,
 };
 
-use super::cluster::{Cluster, DEVICES, HUBS, MigrationKind, SOURCE, TARGET, assignment, device_id, import};
+use super::cluster::{ModelDirectory, DEVICES, HUBS, MigrationKind, SOURCE, TARGET, assignment, device_id, import};
 use super::device::{Device, EnrollmentKind, Firmware};
 use super::disconnect::Identities;
 use super::leader::LeaderMemory;
@@ -27,10 +27,10 @@ impl Random {
     }
 }
 
-pub struct Simulation {
+pub struct MemberModel {
     pub random: Random,
     pub kind: MigrationKind,
-    pub cluster: Cluster,
+    pub cluster: ModelDirectory,
     pub devices: [Device; DEVICES],
     pub leader: [LeaderMemory; DEVICES],
     backup: Option<Model>,
@@ -44,7 +44,7 @@ pub struct Simulation {
     pub trace: Vec<String>,
 }
 
-impl Simulation {
+impl MemberModel {
     pub fn new(seed: u64) -> Self {
         use EnrollmentKind::*;
         use MigrationKind::{CutOver, Evacuation, Handover};
@@ -64,7 +64,7 @@ impl Simulation {
             trace: vec![format!("{kind:?} in {waves} waves at level {level} of {devices:?}")],
             random,
             kind,
-            cluster: Cluster::new(kind, waves, level),
+            cluster: ModelDirectory::new(kind, waves, level),
             devices,
             leader: Default::default(),
             backup: None,

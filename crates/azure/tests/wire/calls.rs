@@ -9,7 +9,7 @@ use serde_json::{Value, json as value};
 use crate::bodies::body;
 use crate::credentials::NumberedTokens;
 use crate::scenarios::hub_reads::HubReads as _;
-use crate::test_bed::{DPS, HUB, KEY, RecordedRequest, TestBed, host, json};
+use crate::test_bed::{DPS, HUB, KEY, RecordedRequest, WireBed, host, json};
 
 fn registration(text: &str) -> RegistrationId {
     RegistrationId::new(text).unwrap()
@@ -28,7 +28,7 @@ fn etag(text: &str) -> IfMatch {
 }
 
 /// Asserts that exactly one new request arrived, and returns it.
-fn take_request(bed: &TestBed) -> RecordedRequest {
+fn take_request(bed: &WireBed) -> RecordedRequest {
     let mut requests = bed.server.take_requests();
     assert_eq!(requests.len(), 1, "{requests:?}");
     requests.remove(0)
@@ -46,7 +46,7 @@ fn assert_json_body(request: &RecordedRequest, expected: &str) {
 
 #[tokio::test]
 async fn enrollment_requests_match_rest_api() {
-    let bed = TestBed::new().await;
+    let bed = WireBed::new().await;
     let dps = bed.dps();
 
     let recorded = body!("dps/enrollment_get.json");
@@ -128,7 +128,7 @@ async fn enrollment_requests_match_rest_api() {
 
 #[tokio::test]
 async fn group_and_registration_requests_match_rest_api() {
-    let bed = TestBed::new().await;
+    let bed = WireBed::new().await;
     let dps = bed.dps();
     bed.server.enqueue([
         json(200, body!("dps/group_get.json")),
@@ -162,7 +162,7 @@ async fn group_and_registration_requests_match_rest_api() {
 
 #[tokio::test]
 async fn bulk_validates_items_and_parses_results() {
-    let bed = TestBed::new().await;
+    let bed = WireBed::new().await;
     let dps = bed.dps();
     let item = |id: &str| {
         dps::IndividualEnrollment::new(registration(id), dps::Attestation::symmetric_made_by_dps())
@@ -221,7 +221,7 @@ async fn bulk_validates_items_and_parses_results() {
 
 #[tokio::test]
 async fn hub_requests_match_rest_api() {
-    let bed = TestBed::new().await;
+    let bed = WireBed::new().await;
     let hub = bed.hub();
 
     bed.server.enqueue([json(200, body!("hub/identity.json"))]);
@@ -298,7 +298,7 @@ async fn hub_requests_match_rest_api() {
 
 #[tokio::test]
 async fn direct_method_returns_device_response_or_hub_error() {
-    let bed = TestBed::new().await;
+    let bed = WireBed::new().await;
     let hub = bed.hub();
     let call = hub::MethodCall {
         payload: value!({"delay": 5}),
@@ -345,7 +345,7 @@ async fn direct_method_returns_device_response_or_hub_error() {
 
 #[tokio::test]
 async fn query_requests_match_rest_api() {
-    let bed = TestBed::new().await;
+    let bed = WireBed::new().await;
     bed.server.enqueue([
         json(200, "[]").with_header("x-ms-item-type", "Enrollment"),
         json(200, "[]").with_header("x-ms-item-type", "enrollmentgroup"),
@@ -440,7 +440,7 @@ async fn traffic_manager_uses_arm_with_bearer_token() {
 
 #[tokio::test]
 async fn client_errors_are_classified_and_not_retried() {
-    let bed = TestBed::new().await;
+    let bed = WireBed::new().await;
     bed.server.enqueue([
         json(409, body!("dps/error_409201.json")),
         json(412, r#"{"errorCode":412001,"message":"Precondition failed."}"#),

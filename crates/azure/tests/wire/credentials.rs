@@ -13,7 +13,7 @@ use futures_util::future::BoxFuture;
 
 use crate::bodies::body;
 use crate::scenarios::hub_reads::HubReads as _;
-use crate::test_bed::{DPS, HUB, KEY, TestBed, host, json};
+use crate::test_bed::{DPS, HUB, KEY, WireBed, host, json};
 
 /// Bytes 31 down to 0.
 const OTHER_KEY: &str = "Hx4dHBsaGRgXFhUUExIREA8ODQwLCgkIBwYFBAMCAQA=";
@@ -39,7 +39,7 @@ impl TokenSource for NumberedTokens {
     }
 }
 
-fn authorizations(bed: &TestBed) -> Vec<String> {
+fn authorizations(bed: &WireBed) -> Vec<String> {
     bed.server
         .take_requests()
         .iter()
@@ -49,7 +49,7 @@ fn authorizations(bed: &TestBed) -> Vec<String> {
 
 #[tokio::test]
 async fn signature_is_cached_until_near_expiry() {
-    let bed = TestBed::new().await;
+    let bed = WireBed::new().await;
     let hub = bed.hub();
     for seconds in [0, 3_299, 1, 10] {
         bed.clock.advance(Duration::from_secs(seconds));
@@ -65,7 +65,7 @@ async fn signature_is_cached_until_near_expiry() {
 
 #[tokio::test]
 async fn rotated_key_is_loaded_after_401() {
-    let bed = TestBed::new().await;
+    let bed = WireBed::new().await;
     let hub = bed.hub();
     bed.server.enqueue([
         json(200, body!("hub/statistics_service.json")),
@@ -83,7 +83,7 @@ async fn rotated_key_is_loaded_after_401() {
 
 #[tokio::test]
 async fn rotated_key_is_used_by_next_call_without_retries() {
-    let bed = TestBed::new().await;
+    let bed = WireBed::new().await;
     let hub = bed.hub().attempts(1);
     bed.server.enqueue([
         json(200, body!("hub/statistics_service.json")),
@@ -101,7 +101,7 @@ async fn rotated_key_is_used_by_next_call_without_retries() {
 
 #[tokio::test]
 async fn unauthorized_is_retried_only_with_cached_signature() {
-    let bed = TestBed::new().await;
+    let bed = WireBed::new().await;
     let hub = bed.hub();
     bed.server.enqueue(vec![json(401, body!("hub/error_401.json")); 3]);
     let error = hub.service_statistics().await.unwrap_err();
@@ -114,7 +114,7 @@ async fn unauthorized_is_retried_only_with_cached_signature() {
 
 #[tokio::test]
 async fn bearer_token_is_not_sent_over_plain_http() {
-    let bed = TestBed::new().await;
+    let bed = WireBed::new().await;
     let credential = Credential::bearer(NumberedTokens::new(), DPS_SCOPE);
     let dps = dps::Service::new(bed.client.clone(), host(DPS), credential);
     let error = dps.registration(&RegistrationId::new("dev-1").unwrap()).await.unwrap_err();
@@ -126,7 +126,7 @@ async fn bearer_token_is_not_sent_over_plain_http() {
 
 #[tokio::test]
 async fn relayed_call_sends_no_token_over_plain_http() {
-    let bed = TestBed::new().await;
+    let bed = WireBed::new().await;
     let credential = Credential::bearer(NumberedTokens::new(), berth_azure::HUB_SCOPE);
     let hub = berth_azure::hub::Service::new(bed.client.clone(), host(HUB), credential);
     let (headers, body) = Default::default();
@@ -163,7 +163,7 @@ async fn stored_token_is_reloaded_after_one_minute() {
 
 #[tokio::test]
 async fn unreadable_credential_fails_before_sending() {
-    let bed = TestBed::new().await;
+    let bed = WireBed::new().await;
     let hub = bed.hub();
     let path = bed.file(HUB, "HostName=another.azure-devices.net;SharedAccessKeyName=p;SharedAccessKey=");
     let error = hub.service_statistics().await.unwrap_err();
@@ -176,7 +176,7 @@ async fn unreadable_credential_fails_before_sending() {
 
 #[tokio::test]
 async fn secrets_echoed_by_azure_are_redacted() {
-    let bed = TestBed::new().await;
+    let bed = WireBed::new().await;
     let hub = bed.hub();
     let id = DeviceId::new("dev#1?x%y").unwrap();
     bed.server.enqueue([json(200, body!("hub/identity.json"))]);

@@ -7,11 +7,11 @@ use berth_azure::{AzureError, DeviceKey, KeySource, Missing, Secret, SharedKey, 
 use serde_json::json as value;
 
 use crate::bodies::body;
-use crate::test_bed::{KEY, TestBed, host, json};
+use crate::test_bed::{KEY, WireBed, host, json};
 
 const OPERATION: &str = "5.316aac5bdc130deb.b1e02da8-c3a0-4ff2-a121-7ea7a6b7f550";
 
-fn device(bed: &TestBed) -> dps::Device {
+fn device(bed: &WireBed) -> dps::Device {
     let key = SharedKey::decode(&Secret::new(KEY.into())).unwrap();
     dps::Device::new(
         bed.client.clone(),
@@ -25,7 +25,7 @@ fn device(bed: &TestBed) -> dps::Device {
 
 #[tokio::test]
 async fn registration_polls_at_requested_interval() {
-    let bed = TestBed::new().await;
+    let bed = WireBed::new().await;
     bed.server.enqueue([
         json(202, body!("device/assigning.json")).with_header("retry-after", "3"),
         json(202, body!("device/assigning_with_state.json")),
@@ -61,7 +61,7 @@ async fn registration_polls_at_requested_interval() {
 
 #[tokio::test]
 async fn poll_interval_has_minimum() {
-    let bed = TestBed::new().await;
+    let bed = WireBed::new().await;
     bed.server.enqueue([
         json(202, body!("device/assigning.json")).with_header("retry-after", "0"),
         json(202, body!("device/assigning.json")).with_header("retry-after", "Thu, 01 Jan 1998 00:00:30 GMT"),
@@ -73,7 +73,7 @@ async fn poll_interval_has_minimum() {
 
 #[tokio::test]
 async fn failed_or_disabled_status_is_not_an_error() {
-    let bed = TestBed::new().await;
+    let bed = WireBed::new().await;
     bed.server.enqueue([
         json(200, body!("device/failed.json")),
         json(200, body!("device/disabled.json")),
@@ -91,7 +91,7 @@ async fn failed_or_disabled_status_is_not_an_error() {
 
 #[tokio::test]
 async fn status_lookup_does_not_register() {
-    let bed = TestBed::new().await;
+    let bed = WireBed::new().await;
     bed.server.enqueue([
         json(200, body!("dps/registration_state.json").replace("device-4dfe3739", "dev-1")),
         json(404, body!("dps/error_404204.json")),
@@ -110,7 +110,7 @@ async fn status_lookup_does_not_register() {
 
 #[tokio::test]
 async fn pending_registration_times_out_between_polls() {
-    let bed = TestBed::new().await;
+    let bed = WireBed::new().await;
     bed.server.enqueue(vec![json(202, body!("device/assigning.json")).with_header("retry-after", "3"); 10]);
     let error = device(&bed).within(Duration::from_secs(10)).register(None).await.unwrap_err();
     match &error {
@@ -124,7 +124,7 @@ async fn pending_registration_times_out_between_polls() {
 
 #[tokio::test]
 async fn concurrent_registration_conflict_is_retried() {
-    let bed = TestBed::new().await;
+    let bed = WireBed::new().await;
     bed.server
         .enqueue([json(409, body!("device/error_409203.json")), json(200, body!("device/disabled.json"))]);
     device(&bed).register(None).await.unwrap();
@@ -133,7 +133,7 @@ async fn concurrent_registration_conflict_is_retried() {
 
 #[tokio::test]
 async fn wrong_device_or_invalid_hub_is_rejected() {
-    let bed = TestBed::new().await;
+    let bed = WireBed::new().await;
     let other =
         body!("device/assigned.json").replace("\"registrationId\":\"dev-1\"", "\"registrationId\":\"dev-2\"");
     let no_hub = body!("device/assigned.json").replace("\"assignedHub\":\"contoso.azure-devices.net\",", "");
@@ -155,7 +155,7 @@ async fn wrong_device_or_invalid_hub_is_rejected() {
 
 #[tokio::test]
 async fn group_key_signs_like_derived_device_key() {
-    let bed = TestBed::new().await;
+    let bed = WireBed::new().await;
     let group = KeySource::File(bed.file("group", KEY));
     let derived = KeySource::File(bed.file("own", "uPrGCZtSCJ9Nt+iY0r7te47dbsu7OCYEU9tz7kQloUs="));
     for key in [DeviceKey::OfGroup(group), DeviceKey::Own(derived)] {

@@ -18,7 +18,7 @@ use parking_lot::Mutex;
 use serde_json::{Value, json};
 
 use crate::scenarios::{self, Controls, Presence};
-use crate::test_bed::{Action, DPS, HUB, KEY, RecordedRequest, TestBed, host};
+use crate::test_bed::{Action, DPS, HUB, KEY, RecordedRequest, WireBed, host};
 use rules::InjectedBug;
 
 const HUB_B: &str = "hub-b.azure-devices.net";
@@ -147,7 +147,7 @@ async fn run_scenario(bug: Option<InjectedBug>) -> Result<Vec<&'static str>, sce
         .all_at(host(&server.address().to_string()))
         .trust_pem(certificates.authority_pem.as_bytes())
         .unwrap();
-    let bed = TestBed::with_endpoints(server, endpoints.clone(), 4);
+    let bed = WireBed::with_endpoints(server, endpoints.clone(), 4);
     let connection_string = |file: &str, name: &str, key: &str| {
         KeySource::File(
             bed.file(file, &format!("HostName={name};SharedAccessKeyName=all;SharedAccessKey={key}")),

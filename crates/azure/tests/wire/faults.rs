@@ -8,7 +8,7 @@ use proptest::prelude::*;
 use proptest::strategy::ValueTree as _;
 
 use crate::bodies::body;
-use crate::test_bed::{Action, TestBed, json};
+use crate::test_bed::{Action, WireBed, json};
 
 /// The response to a successful delete.
 pub fn no_content() -> Action {
@@ -21,7 +21,7 @@ fn id() -> RegistrationId {
 
 #[tokio::test]
 async fn invalid_response_is_reported_and_not_retried() {
-    let bed = TestBed::new().await;
+    let bed = WireBed::new().await;
     let with_type = |content_type: &str, body: &str| Action::Respond {
         status: 200,
         headers: vec![("content-type".into(), content_type.into())],
@@ -61,7 +61,7 @@ async fn invalid_response_is_reported_and_not_retried() {
 
 #[tokio::test]
 async fn proxy_error_page_is_sanitized_and_retried() {
-    let bed = TestBed::new().await;
+    let bed = WireBed::new().await;
     let html = b"<html><body>\r\n502 Bad Gateway\x07</body></html>".to_vec();
     let page = Action::Respond {
         status: 502,
@@ -78,7 +78,7 @@ async fn proxy_error_page_is_sanitized_and_retried() {
 
 #[tokio::test]
 async fn truncated_response_has_unknown_outcome() {
-    let bed = TestBed::new().await;
+    let bed = WireBed::new().await;
     let good = body!("dps/registration_state.json");
     let head = "HTTP/1.1 200 OK\r\ncontent-type: application/json\r\n";
     let fragments = [
@@ -102,7 +102,7 @@ async fn truncated_response_has_unknown_outcome() {
 
 #[tokio::test]
 async fn oversized_body_is_rejected() {
-    let bed = TestBed::new().await;
+    let bed = WireBed::new().await;
     let announced =
         b"HTTP/1.1 200 OK\r\ncontent-type: application/json\r\ncontent-length: 1000000000000\r\n\r\n{"
             .to_vec();
@@ -119,7 +119,7 @@ async fn oversized_body_is_rejected() {
 
 #[tokio::test]
 async fn oversized_headers_are_rejected() {
-    let bed = TestBed::new().await;
+    let bed = WireBed::new().await;
     let mut head = b"HTTP/1.1 200 OK\r\nx-long: ".to_vec();
     head.extend(vec![b'x'; 2 * 1_024 * 1_024]);
     bed.server.enqueue([Action::Bytes(head)]);
@@ -129,7 +129,7 @@ async fn oversized_headers_are_rejected() {
 
 #[tokio::test]
 async fn stalled_server_hits_attempt_timeout_then_deadline() {
-    let bed = TestBed::new().await;
+    let bed = WireBed::new().await;
     let head = b"HTTP/1.1 200 OK\r\ncontent-type: application/json\r\ncontent-length: 100\r\n\r\n{".to_vec();
     bed.server.enqueue([Action::Wait, Action::BytesAndStall(head)]);
     let dps = bed.dps();
@@ -150,7 +150,7 @@ async fn stalled_server_hits_attempt_timeout_then_deadline() {
 
 #[tokio::test]
 async fn short_deadline_cancels_request_in_flight() {
-    let bed = TestBed::new().await;
+    let bed = WireBed::new().await;
     bed.server.enqueue([Action::Wait]);
     let dps = bed.dps().within(Duration::from_secs(2));
     let call = tokio::spawn(async move { dps.registration(&id()).await });
@@ -175,7 +175,7 @@ async fn arbitrary_response_bytes_return_error() {
         "HTTP/1.1 200 OK\r\ncontent-type: application/json\r\n\r\n[{}\\[\\]\":,a-z0-9]{0,80}"
             .prop_map(String::into_bytes),
     ];
-    let bed = TestBed::new().await;
+    let bed = WireBed::new().await;
     let dps = bed.dps().attempts(1);
     for _ in 0..300 {
         let sent = bytes.new_tree(&mut runner).unwrap().current();
@@ -192,7 +192,7 @@ fn rand_seed() -> [u8; 32] {
 
 #[tokio::test]
 async fn oversized_error_body_is_truncated_and_retried() {
-    let bed = TestBed::new().await;
+    let bed = WireBed::new().await;
     let mut endless = b"HTTP/1.1 503 Busy\r\ncontent-length: 1000000000000\r\n\r\n".to_vec();
     endless.extend(vec![b'x'; 70_000]);
     bed.server.enqueue([Action::BytesAndStall(endless), json(200, body!("dps/registration_state.json"))]);
@@ -205,7 +205,7 @@ async fn deadline_during_the_handshake_leaves_no_unknown_outcome() {
     let silent = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = crate::test_bed::host(&silent.local_addr().unwrap().to_string());
     let server = crate::test_bed::ScriptedServer::plain().await;
-    let bed = TestBed::with_endpoints(server, berth_azure::Endpoints::public().all_at(address), 1);
+    let bed = WireBed::with_endpoints(server, berth_azure::Endpoints::public().all_at(address), 1);
     let dps = bed.dps().within(Duration::from_secs(2));
     let call = tokio::spawn(async move { dps.registration(&id()).await });
     let _accepted = silent.accept().await.unwrap();

@@ -5,7 +5,7 @@ use berth_azure::{AzureError, IfMatch, dps, hub};
 use serde_json::{Value, json as value};
 
 use crate::bodies::body;
-use crate::test_bed::{TestBed, json};
+use crate::test_bed::{WireBed, json};
 
 fn registration(text: &str) -> RegistrationId {
     RegistrationId::new(text).unwrap()
@@ -41,7 +41,7 @@ fn assert_invalid<T: std::fmt::Debug>(result: Result<T, AzureError>, problem: &s
 
 #[tokio::test]
 async fn mismatched_or_incomplete_registration_is_rejected() {
-    let bed = TestBed::new().await;
+    let bed = WireBed::new().await;
     let dps = bed.dps();
     let id = registration("dev-1");
     let state = |change: fn(&mut Value)| {
@@ -75,7 +75,7 @@ async fn mismatched_or_incomplete_registration_is_rejected() {
 
 #[tokio::test]
 async fn mismatched_enrollment_or_group_is_rejected() {
-    let bed = TestBed::new().await;
+    let bed = WireBed::new().await;
     let dps = bed.dps();
     let id = registration("device-4dfe3739");
     let read = |change: fn(&mut Value)| json(200, edit_json(body!("dps/enrollment_get.json"), change));
@@ -116,7 +116,7 @@ async fn mismatched_enrollment_or_group_is_rejected() {
 
 #[tokio::test]
 async fn mismatched_identity_or_twin_is_rejected() {
-    let bed = TestBed::new().await;
+    let bed = WireBed::new().await;
     let hub = bed.hub();
     let id = device("dev-1");
     let identity = |id: &str| json(200, body!("hub/identity.json").replace("dev#1?x%y", id));
@@ -146,7 +146,7 @@ async fn mismatched_identity_or_twin_is_rejected() {
 /// A long ID could be a secret that the service echoed.
 #[tokio::test]
 async fn long_mismatched_id_is_truncated_in_error() {
-    let bed = TestBed::new().await;
+    let bed = WireBed::new().await;
     let long = "b64LookingText0123456789%2Bb64LookingText0123456789";
     bed.server.enqueue([json(200, body!("hub/identity.json").replace("dev#1?x%y", long))]);
     let error = bed.hub().identity(&device("dev-1")).await.unwrap_err().to_string();

@@ -10,7 +10,7 @@ use http::{HeaderMap, Method};
 use http_body_util::BodyExt as _;
 
 use crate::bodies::body;
-use crate::test_bed::{Action, ScriptedServer, TestBed, json};
+use crate::test_bed::{Action, ScriptedServer, WireBed, json};
 
 fn id() -> RegistrationId {
     RegistrationId::new("device-4dfe3739").unwrap()
@@ -18,7 +18,7 @@ fn id() -> RegistrationId {
 
 #[tokio::test]
 async fn sequential_calls_reuse_connection() {
-    let bed = TestBed::new().await;
+    let bed = WireBed::new().await;
     bed.server.enqueue(vec![json(200, body!("dps/registration_state.json")); 30]);
     bed.server.enqueue(vec![json(404, body!("dps/error_404201.json")); 10]);
     let dps = bed.dps();
@@ -34,7 +34,7 @@ async fn sequential_calls_reuse_connection() {
 #[tokio::test]
 async fn connection_is_not_reused_after_a_server_error() {
     // With one permit, the next call also shows that the dropped connection has released it.
-    let bed = TestBed::with_connections(1).await;
+    let bed = WireBed::with_connections(1).await;
     bed.server.enqueue([json(503, "{}"), json(500, ""), json(200, body!("dps/registration_state.json"))]);
     let dps = bed.dps().attempts(1);
     for _ in 0..2 {
@@ -46,7 +46,7 @@ async fn connection_is_not_reused_after_a_server_error() {
 
 #[tokio::test]
 async fn closed_idle_connection_does_not_fail_call() {
-    let bed = TestBed::new().await;
+    let bed = WireBed::new().await;
     let good = body!("dps/registration_state.json").as_bytes().to_vec();
     bed.server.enqueue(vec![Action::RespondAndClose { status: 200, body: good }; 20]);
     let dps = bed.dps();
@@ -58,7 +58,7 @@ async fn closed_idle_connection_does_not_fail_call() {
 
 #[tokio::test]
 async fn connection_reset_does_not_fail_read() {
-    let bed = TestBed::with_plain_server(ScriptedServer::resetting().await, 4);
+    let bed = WireBed::with_plain_server(ScriptedServer::resetting().await, 4);
     let good = body!("dps/registration_state.json").as_bytes().to_vec();
     bed.server.enqueue([
         Action::RespondAndReset { status: 200, body: good.clone() },
@@ -79,7 +79,7 @@ async fn connection_reset_does_not_fail_read() {
 
 #[tokio::test]
 async fn connections_per_host_are_limited() {
-    let bed = TestBed::with_connections(3).await;
+    let bed = WireBed::with_connections(3).await;
     bed.server.enqueue(vec![Action::Wait; 12]);
     let dps = bed.dps().attempts(1);
     let id = id();
@@ -95,7 +95,7 @@ async fn connections_per_host_are_limited() {
 
 #[tokio::test]
 async fn queued_call_times_out_without_sending() {
-    let bed = TestBed::with_connections(1).await;
+    let bed = WireBed::with_connections(1).await;
     bed.server.enqueue(vec![Action::Wait; 2]);
     let (first, second) = (bed.dps(), bed.dps().within(Duration::from_secs(5)));
     let first = tokio::spawn(async move { first.registration(&id()).await });
@@ -114,7 +114,7 @@ async fn queued_call_times_out_without_sending() {
 
 #[tokio::test]
 async fn relayed_body_times_out_with_slow_reader() {
-    let bed = TestBed::new().await;
+    let bed = WireBed::new().await;
     bed.server.enqueue([Action::Endless]);
     let timeout = Duration::from_secs(30);
     let call = Relay::new("test", Method::GET, &["twins", "d"], None, HeaderMap::new(), Bytes::new());
@@ -140,7 +140,7 @@ async fn hub_that_is_away_loses_its_connection() {
         (json(404, body!("hub/error_404001.json")), 1),
         (json(403, r#"{"errorCode":403002}"#), 1),
     ] {
-        let bed = TestBed::new().await;
+        let bed = WireBed::new().await;
         bed.server.enqueue([response, json(200, body!("hub/twin.json"))]);
         let device = "meter-1".parse().unwrap();
         let error = bed.hub().attempts(1).twin(&device).await.unwrap_err();

@@ -3,7 +3,7 @@
 use berth_azure::{AzureError, Continuation, Query, dps};
 use futures_util::{StreamExt as _, TryStreamExt as _};
 
-use crate::test_bed::{Action, TestBed, json};
+use crate::test_bed::{Action, WireBed, json};
 
 fn page(ids: &[&str], next: Option<&str>) -> Action {
     let rows: Vec<String> = ids
@@ -26,7 +26,7 @@ async fn ids(
 
 #[tokio::test]
 async fn query_follows_continuation_tokens() {
-    let bed = TestBed::new().await;
+    let bed = WireBed::new().await;
     let token = r#"W3sidG9rZW4iOiIrUklEOn4i"/+=[{}]"#;
     bed.server.enqueue([page(&["a", "b"], Some(token)), page(&[], Some("2")), page(&["c"], None)]);
     let listed = ids(bed.dps().enrollments(Query::all().page_items(2))).await.unwrap();
@@ -39,7 +39,7 @@ async fn query_follows_continuation_tokens() {
 
 #[tokio::test]
 async fn empty_token_ends_query() {
-    let bed = TestBed::new().await;
+    let bed = WireBed::new().await;
     bed.server.enqueue([page(&["a"], Some(""))]);
     assert_eq!(ids(bed.dps().enrollments(Query::all())).await.unwrap(), ["a"]);
     assert_eq!(bed.server.requests().len(), 1);
@@ -47,7 +47,7 @@ async fn empty_token_ends_query() {
 
 #[tokio::test]
 async fn repeated_token_is_rejected() {
-    let bed = TestBed::new().await;
+    let bed = WireBed::new().await;
     bed.server.enqueue([page(&["a"], Some("1")), page(&["b"], Some("1"))]);
     let error = ids(bed.dps().enrollments(Query::all())).await.unwrap_err();
     assert!(error.to_string().contains("did not advance"), "{error}");
@@ -55,7 +55,7 @@ async fn repeated_token_is_rejected() {
 
 #[tokio::test]
 async fn exceeding_page_limit_is_resumable_error() {
-    let bed = TestBed::new().await;
+    let bed = WireBed::new().await;
     bed.server.enqueue((1..10).map(|n| page(&["a"], Some(&n.to_string()))));
     let mut stream = Box::pin(bed.dps().enrollments(Query::all().pages_max(3)));
     let mut last = None;
@@ -77,7 +77,7 @@ async fn exceeding_page_limit_is_resumable_error() {
 
 #[tokio::test]
 async fn wrong_item_type_is_rejected() {
-    let bed = TestBed::new().await;
+    let bed = WireBed::new().await;
     bed.server.enqueue([
         json(200, "[]").with_header("x-ms-item-type", "EnrollmentGroup"),
         json(200, r#"{"registrationId":"a"}"#),
@@ -93,7 +93,7 @@ async fn wrong_item_type_is_rejected() {
 
 #[tokio::test]
 async fn transient_failure_retries_only_current_page() {
-    let bed = TestBed::new().await;
+    let bed = WireBed::new().await;
     bed.server.enqueue([page(&["a"], Some("1")), Action::Close, json(503, ""), page(&["b"], None)]);
     assert_eq!(ids(bed.dps().enrollments(Query::all())).await.unwrap(), ["a", "b"]);
     let sent: Vec<_> = bed
@@ -107,7 +107,7 @@ async fn transient_failure_retries_only_current_page() {
 
 #[tokio::test]
 async fn invalid_token_is_an_error() {
-    let bed = TestBed::new().await;
+    let bed = WireBed::new().await;
     bed.server.enqueue([page(&["a"], Some("tök")), page(&["a"], Some(&"x".repeat(40_000)))]);
     for _ in 0..2 {
         let error = ids(bed.dps().enrollments(Query::all())).await.unwrap_err();
@@ -117,7 +117,7 @@ async fn invalid_token_is_an_error() {
 
 #[tokio::test]
 async fn malformed_row_does_not_stop_query() {
-    let bed = TestBed::new().await;
+    let bed = WireBed::new().await;
     let good = r#"{"registrationId":"a","attestation":{"type":"none"}}"#;
     let malformed = r#"{"registrationId":"a b","attestation":{"type":"none"}}"#;
     bed.server.enqueue([
@@ -134,7 +134,7 @@ async fn malformed_row_does_not_stop_query() {
 
 #[tokio::test]
 async fn page_with_too_many_rows_is_rejected() {
-    let bed = TestBed::new().await;
+    let bed = WireBed::new().await;
     let rows = |count: usize| format!("[{}]", vec!["1"; count].join(","));
     bed.server.enqueue([json(200, rows(1_000)), json(200, rows(1_001)), json(200, rows(2_000_000))]);
     let hub = bed.hub();

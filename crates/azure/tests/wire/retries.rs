@@ -7,7 +7,7 @@ use berth_azure::{AzureError, IfMatch, RETRY_AFTER_MAX, RequestOutcome, dps, hub
 
 use crate::bodies::body;
 use crate::scenarios::hub_reads::HubReads as _;
-use crate::test_bed::{Action, DPS, RecordingBudget, TestBed, json};
+use crate::test_bed::{Action, DPS, RecordingBudget, WireBed, json};
 
 fn id() -> RegistrationId {
     RegistrationId::new("device-4dfe3739").unwrap()
@@ -27,7 +27,7 @@ fn throttled() -> Action {
 
 #[tokio::test]
 async fn read_is_retried_and_budget_sees_every_attempt() {
-    let bed = TestBed::new().await;
+    let bed = WireBed::new().await;
     bed.server.enqueue([
         unavailable(),
         Action::Close,
@@ -55,7 +55,7 @@ fn answered(status: u16, retry_after_s: Option<u64>) -> RequestOutcome {
 
 #[tokio::test]
 async fn budget_receives_retry_after() {
-    let bed = TestBed::new().await;
+    let bed = WireBed::new().await;
     bed.server.enqueue([
         throttled().with_header("retry-after", "7"),
         json(429, body!("hub/error_429.json")).with_header("iothub-errorcode", "ThrottlingBacklogTimeout"),
@@ -72,7 +72,7 @@ async fn budget_receives_retry_after() {
 
 #[tokio::test]
 async fn attempt_limit_returns_last_error() {
-    let bed = TestBed::new().await;
+    let bed = WireBed::new().await;
     bed.server.enqueue(vec![unavailable(); 20]);
     let error = bed.dps().registration(&id()).await.unwrap_err();
     assert!(matches!(error, AzureError::Unavailable { .. }) && error.is_retryable());
@@ -84,7 +84,7 @@ async fn attempt_limit_returns_last_error() {
 
 #[tokio::test]
 async fn retry_after_is_added_to_backoff() {
-    let bed = TestBed::new().await;
+    let bed = WireBed::new().await;
     bed.server.enqueue([
         throttled().with_header("retry-after", "7"),
         json(200, body!("dps/registration_state.json")),
@@ -95,7 +95,7 @@ async fn retry_after_is_added_to_backoff() {
 
 #[tokio::test]
 async fn excessive_retry_after_fails_immediately() {
-    let bed = TestBed::new().await;
+    let bed = WireBed::new().await;
     let too_long = (RETRY_AFTER_MAX.as_secs() + 1).to_string();
     bed.server.enqueue([
         throttled().with_header("retry-after", &too_long),
@@ -112,7 +112,7 @@ async fn excessive_retry_after_fails_immediately() {
 #[tokio::test]
 async fn backoff_never_exceeds_deadline() {
     for jitter in [0.0, 0.3, 0.99] {
-        let bed = TestBed::new().await;
+        let bed = WireBed::new().await;
         bed.clock.set_jitter(jitter);
         bed.server.enqueue(vec![unavailable(); 20]);
         let within = Duration::from_secs(3);
@@ -124,7 +124,7 @@ async fn backoff_never_exceeds_deadline() {
 
 #[tokio::test]
 async fn create_is_retried_only_if_not_executed() {
-    let bed = TestBed::new().await;
+    let bed = WireBed::new().await;
     for (action, requests, unknown) in [
         (unavailable(), 1, true),
         (Action::Close, 1, true),
@@ -144,7 +144,7 @@ async fn create_is_retried_only_if_not_executed() {
 
 #[tokio::test]
 async fn write_with_etag_is_retried() {
-    let bed = TestBed::new().await;
+    let bed = WireBed::new().await;
     let etag = IfMatch::Etag(Etag::new("ImEi").unwrap());
     bed.server.enqueue([unavailable(), Action::Close, json(200, body!("dps/enrollment_put_reply.json"))]);
     bed.dps().put_enrollment(&new_enrollment(), &etag).await.unwrap();
@@ -161,7 +161,7 @@ async fn write_with_etag_is_retried() {
 
 #[tokio::test]
 async fn direct_method_is_retried_only_if_not_executed() {
-    let bed = TestBed::new().await;
+    let bed = WireBed::new().await;
     let device = DeviceId::new("dev-1").unwrap();
     let call = hub::MethodCall::new("reboot");
     let not_online = json(404, body!("hub/error_404103_nested.json"));
@@ -184,7 +184,7 @@ async fn direct_method_is_retried_only_if_not_executed() {
 
 #[tokio::test]
 async fn exhausted_budget_stops_retries() {
-    let bed = TestBed::new().await;
+    let bed = WireBed::new().await;
     bed.server.enqueue(vec![unavailable(); 4]);
     let budget = RecordingBudget::new(2);
     let error = bed.dps().budget(budget.clone()).registration(&id()).await.unwrap_err();
@@ -207,7 +207,7 @@ async fn deadline_ends_wait_for_budget() {
             Box::pin(std::future::pending())
         }
     }
-    let bed = TestBed::new().await;
+    let bed = WireBed::new().await;
     let dps = bed.dps().budget(std::sync::Arc::new(StalledBudget)).within(Duration::from_secs(5));
     let call = tokio::spawn(async move { dps.registration(&id()).await });
     bed.clock.advance(Duration::from_secs(5));
@@ -224,7 +224,7 @@ async fn deadline_ends_wait_for_budget() {
 
 #[tokio::test]
 async fn connect_failure_is_reported_as_not_sent() {
-    let bed = TestBed::new().await;
+    let bed = WireBed::new().await;
     // Bind and release a port to get a closed one. No other test uses this loopback address.
     let closed_address = tokio::net::TcpListener::bind("127.1.0.1:0").await.unwrap().local_addr().unwrap();
     let endpoints = berth_azure::Endpoints::public()
@@ -246,7 +246,7 @@ fn stale_etag() -> Action {
 
 #[tokio::test]
 async fn unknown_outcome_carries_over_to_final_error() {
-    let bed = TestBed::new().await;
+    let bed = WireBed::new().await;
     let etag = IfMatch::Etag(Etag::new("ImEi").unwrap());
     let not_found = || json(404, body!("dps/error_404201.json"));
     for first in [unavailable(), Action::Close] {
@@ -276,7 +276,7 @@ async fn unknown_outcome_carries_over_to_final_error() {
 
 #[tokio::test]
 async fn write_without_etag_stops_on_unknown_outcome() {
-    let bed = TestBed::new().await;
+    let bed = WireBed::new().await;
     let (dps, hub, device) = (bed.dps(), bed.hub(), DeviceId::new("dev-1").unwrap());
     let change = hub::TwinChange { tags: Some(serde_json::json!({"a": 1})), desired: None };
     let enrollments = [new_enrollment()];
@@ -347,7 +347,7 @@ impl berth_azure::Budget for SlowBudget {
 
 #[tokio::test]
 async fn no_request_is_sent_after_deadline() {
-    let bed = TestBed::new().await;
+    let bed = WireBed::new().await;
     bed.server.enqueue(vec![json(200, body!("dps/registration_state.json")); 2]);
     let budget = std::sync::Arc::new(SlowBudget { clock: bed.clock.clone(), outcomes: Default::default() });
     let dps = bed.dps().budget(budget.clone()).within(Duration::from_secs(5));

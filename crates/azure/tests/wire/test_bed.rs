@@ -19,7 +19,7 @@ pub const KEY: &str = "AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8=";
 pub const DPS: &str = "dps-a.azure-devices-provisioning.net";
 pub const HUB: &str = "hub-a.azure-devices.net";
 
-pub struct TestBed {
+pub struct WireBed {
     pub server: ScriptedServer,
     pub clock: TestClock,
     pub transport: Arc<Transport>,
@@ -31,7 +31,7 @@ pub fn host(text: &str) -> HostName {
     HostName::new(text).unwrap()
 }
 
-impl TestBed {
+impl WireBed {
     /// Routes all test hosts to a new server over plain HTTP.
     pub async fn new() -> Self {
         Self::with_connections(16).await

@@ -9,7 +9,7 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer};
 use tokio_rustls::TlsAcceptor;
 
 use crate::bodies::body;
-use crate::test_bed::{DPS, ScriptedServer, TestBed, host, json};
+use crate::test_bed::{DPS, ScriptedServer, WireBed, host, json};
 
 /// A temporary certificate authority and a server certificate that it signed.
 pub struct TestCertificates {
@@ -38,13 +38,13 @@ pub fn issue_certificates(names: &[&str]) -> TestCertificates {
 }
 
 /// Creates a test bed whose server has a trusted certificate for `names`.
-pub async fn test_bed(names: &[&str], route: impl FnOnce(Endpoints, HostName) -> Endpoints) -> TestBed {
+pub async fn test_bed(names: &[&str], route: impl FnOnce(Endpoints, HostName) -> Endpoints) -> WireBed {
     let certificates = issue_certificates(names);
     let server = ScriptedServer::tls(certificates.acceptor).await;
     let address = host(&server.address().to_string());
     let endpoints =
         route(Endpoints::public(), address).trust_pem(certificates.authority_pem.as_bytes()).unwrap();
-    TestBed::with_endpoints(server, endpoints, 4)
+    WireBed::with_endpoints(server, endpoints, 4)
 }
 
 fn id() -> RegistrationId {
@@ -83,7 +83,7 @@ async fn unknown_authority_is_rejected() {
         .all_at(host(&server.address().to_string()))
         .trust_pem(unrelated.authority_pem.as_bytes())
         .unwrap();
-    let bed = TestBed::with_endpoints(server, endpoints, 4);
+    let bed = WireBed::with_endpoints(server, endpoints, 4);
     let error = bed.dps().attempts(1).registration(&id()).await.unwrap_err();
     assert!(matches!(error, AzureError::Connect { .. }) && error.is_retryable(), "{error}");
     assert!(bed.server.requests().is_empty());
@@ -94,7 +94,7 @@ async fn tls_is_used_by_default() {
     // A server without TLS, at an address that was not marked as plain.
     let server = ScriptedServer::plain().await;
     let endpoints = Endpoints::public().all_at(host(&server.address().to_string()));
-    let bed = TestBed::with_endpoints(server, endpoints, 4);
+    let bed = WireBed::with_endpoints(server, endpoints, 4);
     bed.server.enqueue([json(200, body!("dps/registration_state.json"))]);
     // The server cannot parse the TLS handshake as HTTP and keeps waiting, so the call times out.
     let dps = bed.dps().attempts(1);
@@ -116,7 +116,7 @@ async fn authority_is_loaded_from_file() {
     let server = ScriptedServer::tls(certificates.acceptor).await;
     let endpoints =
         Endpoints::public().at(host(DPS), host(&server.address().to_string())).trust_file(&path).unwrap();
-    let bed = TestBed::with_endpoints(server, endpoints, 4);
+    let bed = WireBed::with_endpoints(server, endpoints, 4);
     bed.server.enqueue([json(200, body!("dps/registration_state.json"))]);
     bed.dps().registration(&id()).await.unwrap();
 }

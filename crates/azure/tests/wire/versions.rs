@@ -4,11 +4,11 @@ use std::time::Duration;
 
 use berth_azure::dps::{self, FALLBACK_API_VERSION as OLD, SERVICE_API_VERSION as NEW};
 
-use crate::test_bed::{TestBed, json};
+use crate::test_bed::{WireBed, json};
 
 #[tokio::test]
 async fn fallback_expires_and_ends_once_the_new_version_is_accepted() {
-    let bed = TestBed::new().await;
+    let bed = WireBed::new().await;
     let service = bed.dps().attempts(1);
     let batch =
         [dps::IndividualEnrollment::new("d".parse().unwrap(), dps::Attestation::symmetric_made_by_dps())];

@@ -46,7 +46,7 @@ enum State {
 }
 
 #[derive(Clone)]
-struct MockNode {
+struct ChannelNode {
     state: watch::Sender<State>,
     /// The message of each call but `Status`.
     calls: watch::Sender<Vec<Bytes>>,
@@ -54,7 +54,7 @@ struct MockNode {
     next: Arc<Mutex<Option<State>>>,
 }
 
-impl MockNode {
+impl ChannelNode {
     async fn respond(self, request: http::Request<Body>) -> Result<http::Response<Body>, Infallible> {
         let is_status = request.uri().path().ends_with("/Status");
         let body = request.into_body().collect().await.unwrap_or_default().to_bytes();
@@ -95,7 +95,7 @@ fn success(message: &impl Message) -> http::Response<Body> {
 }
 
 /// Starts a node at each address of a new name, and returns a client for that name.
-async fn start(states: [State; 3], attempt_timeout: Duration) -> (Client, Vec<MockNode>) {
+async fn start(states: [State; 3], attempt_timeout: Duration) -> (Client, Vec<ChannelNode>) {
     static NAMES: AtomicUsize = AtomicUsize::new(0);
     let net = NAMES.fetch_add(1, Ordering::Relaxed);
     let mut port = 0;
@@ -103,7 +103,7 @@ async fn start(states: [State; 3], attempt_timeout: Duration) -> (Client, Vec<Mo
     for (state, last) in states.into_iter().zip(1..) {
         let listener = TcpListener::bind(format!("127.2.{net}.{last}:{port}")).await.unwrap();
         port = listener.local_addr().unwrap().port();
-        let node = MockNode {
+        let node = ChannelNode {
             state: watch::Sender::new(state),
             calls: watch::Sender::default(),
             next: Arc::default(),

@@ -6,7 +6,7 @@ use berth_client::{Call, DeviceError, HubFailureKind, ResolverOptions};
 use futures_util::future::join_all;
 
 use crate::device::MockHubs;
-use crate::test_bed::TestBed;
+use crate::test_bed::ResolverBed;
 
 const THROTTLED: HubFailureKind = HubFailureKind::Throttled { retry_after: None };
 
@@ -16,7 +16,7 @@ fn within(deadline: Duration) -> Call {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn failing_hub_does_not_spend_the_retries_of_another() {
-    let bed = TestBed::start(1).await;
+    let bed = ResolverBed::start(1).await;
     bed.directory.put("sick", Some("hub-1"));
     bed.directory.put("healthy", Some("hub-2"));
     let resolver = bed.resolver(ResolverOptions::default());
@@ -39,7 +39,7 @@ async fn failing_hub_does_not_spend_the_retries_of_another() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn failing_hub_gets_few_requests() {
-    let bed = TestBed::start(1).await;
+    let bed = ResolverBed::start(1).await;
     bed.directory.put("d-1", Some("hub-1"));
     let resolver = bed.resolver(ResolverOptions::default());
     let hubs = MockHubs::with_errors([HubFailureKind::Unknown; 50]);
@@ -50,7 +50,7 @@ async fn failing_hub_gets_few_requests() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn retry_after_throttling_starts_only_in_the_first_half() {
-    let bed = TestBed::start(1).await;
+    let bed = ResolverBed::start(1).await;
     bed.directory.put("d-1", Some("hub-1"));
     let resolver = bed.resolver(ResolverOptions::default());
     let hubs =
@@ -62,7 +62,7 @@ async fn retry_after_throttling_starts_only_in_the_first_half() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn backoff_ends_when_the_device_leaves_the_hub() {
-    let bed = TestBed::start(1).await;
+    let bed = ResolverBed::start(1).await;
     bed.directory.put("d-1", Some("hub-1"));
     let resolver = bed.resolver(ResolverOptions::default());
     let delay = Duration::from_secs(60);

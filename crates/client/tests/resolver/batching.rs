@@ -7,11 +7,11 @@ use berth_client::{Error, ResolveError, ResolverOptions, Source, local};
 use futures_util::FutureExt;
 use tokio::task::JoinSet;
 
-use crate::test_bed::{TestBed, fast_options};
+use crate::test_bed::{ResolverBed, fast_options};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn concurrent_lookups_are_batched() {
-    let bed = TestBed::start(1).await;
+    let bed = ResolverBed::start(1).await;
     for n in 0..256 {
         bed.directory.put(&format!("d-{n}"), Some(&format!("hub-{}", n % 7)));
     }
@@ -43,7 +43,7 @@ async fn concurrent_lookups_are_batched() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn batch_miss_gets_one_single_lookup() {
-    let bed = TestBed::start(1).await;
+    let bed = ResolverBed::start(1).await;
     bed.directory.put("d-1", Some("hub-1"));
     bed.nodes[0].delay_ms.store(10, Ordering::SeqCst);
     let resolver = bed.resolver(ResolverOptions::default());
@@ -72,7 +72,7 @@ async fn batch_miss_gets_one_single_lookup() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn cancelled_callers_do_not_affect_others() {
-    let bed = TestBed::start(1).await;
+    let bed = ResolverBed::start(1).await;
     bed.directory.put("d-1", Some("hub-1"));
     bed.nodes[0].delay_ms.store(30, Ordering::SeqCst);
     let resolver = bed.resolver(ResolverOptions::default());
@@ -96,7 +96,7 @@ async fn cancelled_callers_do_not_affect_others() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn local_read_after_batch_is_monotonic() {
-    let bed = TestBed::start(2).await;
+    let bed = ResolverBed::start(2).await;
     bed.directory.put("d-1", Some("hub-1"));
     bed.nodes[0].fall_behind();
     bed.directory.put("d-1", Some("hub-2"));
@@ -114,7 +114,7 @@ async fn local_read_after_batch_is_monotonic() {
 /// The address may be a proxy, which sends the second request to another node.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn lookup_is_hedged_at_the_only_address() {
-    let bed = TestBed::start(1).await;
+    let bed = ResolverBed::start(1).await;
     bed.directory.put("d-1", Some("hub-1"));
     let client = bed.client(berth_client::Options { attempt_timeout: Duration::MAX, ..fast_options() });
     client.lookup("d-1", None).await.unwrap();
@@ -130,7 +130,7 @@ async fn lookup_is_hedged_at_the_only_address() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn lookup_succeeds_if_all_nodes_miss_the_attempt_timeout() {
-    let bed = TestBed::start(3).await;
+    let bed = ResolverBed::start(3).await;
     bed.directory.put("d-1", Some("hub-1"));
     bed.nodes.iter().for_each(|node| node.delay_ms.store(300, Ordering::SeqCst));
     let options = berth_client::Options { attempt_timeout: Duration::from_millis(50), ..fast_options() };
@@ -139,7 +139,7 @@ async fn lookup_succeeds_if_all_nodes_miss_the_attempt_timeout() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn slow_node_is_hedged_to_discovered_node() {
-    let bed = TestBed::start(2).await;
+    let bed = ResolverBed::start(2).await;
     bed.directory.put("d-1", Some("hub-1"));
     for node in &bed.nodes {
         *node.status.members.lock().unwrap() = bed.addresses();
@@ -166,7 +166,7 @@ async fn slow_node_is_hedged_to_discovered_node() {
 /// The short lookups wait in the queue, and in extra calls.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn lookup_ends_at_its_deadline_beside_patient_callers() {
-    let bed = TestBed::start(1).await;
+    let bed = ResolverBed::start(1).await;
     bed.directory.put("d-1", Some("hub-1"));
     bed.nodes[0].delay_ms.store(60_000, Ordering::SeqCst);
     let patience = Duration::from_secs(60);
@@ -194,7 +194,7 @@ async fn lookup_ends_at_its_deadline_beside_patient_callers() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn lookup_ends_at_its_deadline_while_another_runtime_is_blocked() {
-    let bed = TestBed::start(1).await;
+    let bed = ResolverBed::start(1).await;
     let resolver = bed.resolver(ResolverOptions::default());
     let other = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
     let (release, blocked) = std::sync::mpsc::channel::<()>();

@@ -10,7 +10,7 @@ use berth_client::{
 };
 use tower::{Layer, ServiceExt, service_fn};
 
-use crate::test_bed::{ENROLLING, TestBed, fast_fallback, fast_options};
+use crate::test_bed::{ENROLLING, ResolverBed, fast_fallback, fast_options};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("hub error: {0:?}")]
@@ -49,7 +49,7 @@ impl MockHubs {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn moved_device_is_reported_and_retried_at_new_hub() {
-    let bed = TestBed::start(1).await;
+    let bed = ResolverBed::start(1).await;
     bed.directory.put("d-1", Some("hub-1"));
     bed.directory.azure_hubs.lock().unwrap().insert("d-1".to_owned(), "hub-2".to_owned());
     let (resolver, hubs) =
@@ -61,7 +61,7 @@ async fn moved_device_is_reported_and_retried_at_new_hub() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn missing_device_is_retried_once() {
-    let bed = TestBed::start(1).await;
+    let bed = ResolverBed::start(1).await;
     bed.directory.put("d-1", Some("hub-1"));
     let (resolver, hubs) =
         (bed.resolver(ResolverOptions::default()), MockHubs::with_errors([HubFailureKind::NotFound; 50]));
@@ -77,7 +77,7 @@ async fn missing_device_is_retried_once() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn moving_device_is_awaited() {
-    let bed = TestBed::start(1).await;
+    let bed = ResolverBed::start(1).await;
     let moving = v1::Move {
         phase: v1::MemberPhase::Instructed as i32,
         from: "hub-1".to_owned(),
@@ -108,7 +108,7 @@ async fn moving_device_is_awaited() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn retry_depends_on_error_kind_and_repeatable() {
-    let bed = TestBed::start(1).await;
+    let bed = ResolverBed::start(1).await;
     bed.directory.put("d-1", Some("hub-1"));
     let resolver = bed.resolver(ResolverOptions::default());
     for (kind, repeatable, runs) in [
@@ -130,7 +130,7 @@ async fn retry_depends_on_error_kind_and_repeatable() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn call_deadline_overrides_client_deadline() {
-    let bed = TestBed::start(1).await;
+    let bed = ResolverBed::start(1).await;
     bed.directory.put("d-1", Some("hub-1"));
     // The election outlasts the client's own deadline.
     bed.directory.start_election(Duration::from_millis(600));
@@ -143,7 +143,7 @@ async fn call_deadline_overrides_client_deadline() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn operation_times_out_at_deadline() {
-    let bed = TestBed::start(1).await;
+    let bed = ResolverBed::start(1).await;
     bed.directory.put("d-1", Some("hub-1"));
     let resolver = bed.resolver(ResolverOptions::default());
     // Connect first, so that the lookup finishes well before the deadline.
@@ -158,7 +158,7 @@ async fn operation_times_out_at_deadline() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn throttled_hub_retries_stay_within_budget() {
-    let bed = TestBed::start(1).await;
+    let bed = ResolverBed::start(1).await;
     bed.directory.put("d-1", Some("hub-1"));
     let resolver = bed.resolver(ResolverOptions::default());
     let runs = Arc::new(AtomicU32::new(0));
@@ -186,7 +186,7 @@ async fn throttled_hub_retries_stay_within_budget() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn not_found_invalidates_cached_hub() {
-    let mut bed = TestBed::start(1).await;
+    let mut bed = ResolverBed::start(1).await;
     bed.directory.put("d-1", Some("hub-1"));
     let resolver = bed.resolver(fast_fallback());
     resolver.resolve("d-1").await.unwrap();
@@ -203,7 +203,7 @@ async fn not_found_invalidates_cached_hub() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn not_found_waits_for_a_report_until_the_deadline() {
-    let bed = TestBed::start(1).await;
+    let bed = ResolverBed::start(1).await;
     bed.directory.put("d-1", Some("hub-1"));
     bed.directory.set_quorum(false);
     let resolver = bed.resolver(fast_fallback());
@@ -219,7 +219,7 @@ async fn not_found_waits_for_a_report_until_the_deadline() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn unverified_report_is_repeated_without_the_operation() {
-    let bed = TestBed::start(1).await;
+    let bed = ResolverBed::start(1).await;
     bed.directory.put("d-1", Some("hub-1"));
     bed.directory.azure_hubs.lock().unwrap().insert("d-1".to_owned(), "hub-2".to_owned());
     bed.directory.unverified_reports.store(2, Ordering::SeqCst);
@@ -232,7 +232,7 @@ async fn unverified_report_is_repeated_without_the_operation() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn call_ends_if_no_report_can_be_verified_before_its_deadline() {
-    let bed = TestBed::start(1).await;
+    let bed = ResolverBed::start(1).await;
     bed.directory.put("d-1", Some("hub-1"));
     bed.directory.unverified_reports.store(u64::MAX, Ordering::SeqCst);
     bed.directory.report_again_secs.store(60, Ordering::SeqCst);
@@ -246,7 +246,7 @@ async fn call_ends_if_no_report_can_be_verified_before_its_deadline() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn layer_follows_moved_device() {
-    let bed = TestBed::start(1).await;
+    let bed = ResolverBed::start(1).await;
     bed.directory.put("d-1", Some("hub-1"));
     bed.directory.azure_hubs.lock().unwrap().insert("d-1".to_owned(), "hub-2".to_owned());
     let hubs = MockHubs::with_errors([HubFailureKind::NotFound]);
@@ -261,7 +261,7 @@ async fn layer_follows_moved_device() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn report_result_is_cached_for_all_clones() {
-    let mut bed = TestBed::start(1).await;
+    let mut bed = ResolverBed::start(1).await;
     bed.directory.put("d-1", Some("hub-1"));
     bed.directory.azure_hubs.lock().unwrap().insert("d-1".to_owned(), "hub-2".to_owned());
     let (resolver, hubs) = (bed.resolver(fast_fallback()), MockHubs::with_errors([HubFailureKind::NotFound]));
@@ -274,7 +274,7 @@ async fn report_result_is_cached_for_all_clones() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn deadline_during_the_wait_for_an_assignment_is_no_outage() {
-    let bed = TestBed::start(1).await;
+    let bed = ResolverBed::start(1).await;
     let long = Duration::from_secs(60);
     let client = bed.client(Options { hedge_after: long, ..fast_options() });
     let resolver = Resolver::new(client, ResolverOptions { patience: long, ..Default::default() }).unwrap();

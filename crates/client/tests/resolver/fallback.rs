@@ -10,7 +10,7 @@ use berth_client::{
 use futures_util::future::join_all;
 
 use crate::health::UnusedError;
-use crate::test_bed::{TestBed, fast_fallback, fast_options};
+use crate::test_bed::{ResolverBed, fast_fallback, fast_options};
 
 /// Long enough that a slow first response on a busy machine does not trigger a fallback.
 const FALLBACK_DELAY: Duration = Duration::from_secs(1);
@@ -21,7 +21,7 @@ fn slow_fallback() -> ResolverOptions {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn result_reports_each_fallback_source() {
-    let mut bed = TestBed::start(2).await;
+    let mut bed = ResolverBed::start(2).await;
     bed.directory.put("d-1", Some("hub-1"));
     let resolver = bed.resolver(slow_fallback());
     assert_eq!(resolver.resolve("d-1").await.unwrap().source, Source::Linearizable);
@@ -66,7 +66,7 @@ async fn cache_survives_restart_until_max_age() {
         last_known: LastKnownOptions { file: file.clone(), age_max, ..LastKnownOptions::default() },
         ..slow_fallback()
     };
-    let mut bed = TestBed::start(1).await;
+    let mut bed = ResolverBed::start(1).await;
     bed.directory.put("d-1", Some("hub-1"));
     let resolver = bed.resolver(options(Duration::from_secs(60)));
     resolver.resolve("d-1").await.unwrap();
@@ -90,7 +90,7 @@ async fn reads_stay_monotonic_across_restart() {
     let file = Some(LastKnownFile { path: folder.path().join("known"), key: None });
     let last_known = LastKnownOptions { file, ..LastKnownOptions::default() };
     let options = ResolverOptions { last_known, ..slow_fallback() };
-    let bed = TestBed::start(1).await;
+    let bed = ResolverBed::start(1).await;
     bed.directory.put("d-1", Some("hub-1"));
     bed.nodes[0].fall_behind();
     bed.directory.put("d-1", Some("hub-2"));
@@ -109,7 +109,7 @@ async fn reads_stay_monotonic_across_restart() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn disabled_fallback_waits_for_quorum() {
-    let bed = TestBed::start(1).await;
+    let bed = ResolverBed::start(1).await;
     bed.directory.put("d-1", Some("hub-1"));
     let options = ResolverOptions { last_resort: Source::Linearizable, ..fast_fallback() };
     let resolver = Resolver::new(bed.client(fast_options()), options).unwrap();
@@ -126,8 +126,8 @@ async fn disabled_fallback_waits_for_quorum() {
 }
 
 /// Returns a resolver that knows `d-1`, and whose only node has stopped responding.
-async fn frozen(options: ResolverOptions) -> (TestBed, Resolver) {
-    let bed = TestBed::start(1).await;
+async fn frozen(options: ResolverOptions) -> (ResolverBed, Resolver) {
+    let bed = ResolverBed::start(1).await;
     bed.directory.put("d-1", Some("hub-1"));
     let resolver = bed.resolver(options);
     resolver.with_last_resort(Source::Linearizable).resolve("d-1").await.unwrap();
@@ -167,7 +167,7 @@ async fn abandoned_calls_detect_an_outage() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn weak_lookups_go_straight_to_the_surviving_node() {
-    let mut bed = TestBed::start(3).await;
+    let mut bed = ResolverBed::start(3).await;
     bed.directory.put("d-1", Some("hub-1"));
     bed.directory.set_quorum(false);
     for link in &mut bed.links[1..] {
@@ -188,8 +188,8 @@ async fn weak_lookups_go_straight_to_the_surviving_node() {
 }
 
 /// Returns a resolver without a quorum, whose session is ahead of its only node. That node has not seen `d-1` move.
-async fn ahead_of_its_node() -> (TestBed, Resolver) {
-    let bed = TestBed::start(1).await;
+async fn ahead_of_its_node() -> (ResolverBed, Resolver) {
+    let bed = ResolverBed::start(1).await;
     bed.directory.put("d-1", Some("hub-1"));
     bed.directory.put("d-2", Some("hub-1"));
     bed.nodes[0].fall_behind();
@@ -208,7 +208,7 @@ async fn node_behind_the_session_serves_a_fallback() {
 
 #[tokio::test]
 async fn fallback_uses_the_latest_of_the_nodes_behind_the_session() {
-    let bed = TestBed::start(2).await;
+    let bed = ResolverBed::start(2).await;
     let moved = ["m-1", "m-2", "m-3", "m-4", "m-5", "m-6"];
     for (hub, node) in ["hub-1", "hub-2"].into_iter().zip(&bed.nodes) {
         for device in moved {

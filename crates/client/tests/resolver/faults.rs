@@ -16,7 +16,7 @@ use ring::hmac;
 use tokio::runtime::{Builder, Runtime};
 
 use crate::link::Link;
-use crate::test_bed::{TestBed, fast_fallback, fast_options};
+use crate::test_bed::{ResolverBed, fast_fallback, fast_options};
 
 const NODES: usize = 3;
 const DEVICES: [&str; 3] = ["d-1", "d-2", "d-3"];
@@ -115,7 +115,7 @@ struct ClientProcess {
 }
 
 impl ClientProcess {
-    fn start(bed: &TestBed, path: &Path) -> Self {
+    fn start(bed: &ResolverBed, path: &Path) -> Self {
         let options = Options {
             deadline: Duration::from_millis(250),
             attempt_timeout: ATTEMPT_TIMEOUT,
@@ -173,7 +173,7 @@ fn shift_clock(path: &Path, seconds: i64) {
 async fn run_scenario(steps: Vec<ScenarioStep>) {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("known");
-    let mut bed = TestBed::start(NODES).await;
+    let mut bed = ResolverBed::start(NODES).await;
     for device in DEVICES {
         bed.directory.put(device, Some("hub-0"));
     }
@@ -251,7 +251,7 @@ async fn run_scenario(steps: Vec<ScenarioStep>) {
 }
 
 async fn overlap_and_check(
-    bed: &TestBed,
+    bed: &ResolverBed,
     process: &mut ClientProcess,
     history: &mut ReadHistory,
     device: usize,
@@ -294,7 +294,7 @@ async fn overlap_and_check(
 }
 
 async fn resolve_and_check(
-    bed: &TestBed,
+    bed: &ResolverBed,
     process: &mut ClientProcess,
     history: &mut ReadHistory,
     device: usize,
@@ -327,7 +327,7 @@ async fn resolve_and_check(
 }
 
 /// Asserts that a result was once correct, is monotonic, and states a valid age and source.
-fn check(bed: &TestBed, history: &mut ReadHistory, device: usize, found: &Resolved, started: Instant) {
+fn check(bed: &ResolverBed, history: &mut ReadHistory, device: usize, found: &Resolved, started: Instant) {
     let expected = bed
         .directory
         .mapping_at(DEVICES[device], found.revision)

@@ -8,13 +8,13 @@ use berth_client::{
 };
 
 use crate::device::{MockHubError, MockHubs};
-use crate::test_bed::{TestBed, fast_fallback};
+use crate::test_bed::{ResolverBed, fast_fallback};
 
 const SHORT_CALL: Call = Call { deadline: Duration::from_secs(2), repeatable: false, only_reads: false };
 
 /// Returns a node that has missed the move of `d-1` from `hub-1` to `hub-2`.
-async fn stale_bed() -> TestBed {
-    let bed = TestBed::start(1).await;
+async fn stale_bed() -> ResolverBed {
+    let bed = ResolverBed::start(1).await;
     bed.directory.put("d-1", Some("hub-1"));
     bed.directory.put("d-2", Some("hub-1"));
     bed.nodes[0].fall_behind();
@@ -23,7 +23,7 @@ async fn stale_bed() -> TestBed {
 }
 
 /// Without fallbacks, only a first step can give a weak result.
-fn strict(bed: &TestBed, first_step: Option<v1::Consistency>) -> Resolver {
+fn strict(bed: &ResolverBed, first_step: Option<v1::Consistency>) -> Resolver {
     let options = ResolverOptions { last_resort: Source::Linearizable, ..fast_fallback() };
     bed.resolver(options).with_first_step(first_step)
 }
@@ -68,7 +68,7 @@ async fn replica_without_a_hub_serves_no_first_step() {
 
 #[tokio::test]
 async fn device_with_a_move_gets_no_first_step() {
-    let bed = TestBed::start(1).await;
+    let bed = ResolverBed::start(1).await;
     bed.directory.put_moving("d-1", Some("hub-1"), Some(v1::Move::default()));
     bed.nodes[0].fall_behind();
     bed.directory.put("d-1", Some("hub-2"));

@@ -9,7 +9,7 @@ use berth_client::{
 };
 use tokio::task::JoinSet;
 
-use crate::test_bed::{TestBed, fast_fallback, fast_options};
+use crate::test_bed::{ResolverBed, fast_fallback, fast_options};
 
 #[derive(Debug)]
 pub struct UnusedError;
@@ -22,7 +22,7 @@ impl HubFailure for UnusedError {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn short_deadline_does_not_cause_fallback_for_others() {
-    let bed = TestBed::start(2).await;
+    let bed = ResolverBed::start(2).await;
     bed.directory.put("d-1", Some("hub-1"));
     bed.nodes.iter().for_each(|node| node.delay_ms.store(20, Ordering::SeqCst));
     let resolver = bed.resolver(ResolverOptions::default());
@@ -36,7 +36,7 @@ async fn short_deadline_does_not_cause_fallback_for_others() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn short_deadline_does_not_back_off_node() {
-    let bed = TestBed::start(2).await;
+    let bed = ResolverBed::start(2).await;
     bed.directory.put("d-1", Some("hub-1"));
     bed.nodes.iter().for_each(|node| node.delay_ms.store(20, Ordering::SeqCst));
     // Disable hedging.
@@ -53,7 +53,7 @@ async fn short_deadline_does_not_back_off_node() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn read_through_does_not_block_other_lookups() {
-    let bed = TestBed::start(1).await;
+    let bed = ResolverBed::start(1).await;
     bed.directory.put("d-1", Some("hub-1"));
     bed.directory.read_through_ms.store(1_500, Ordering::SeqCst);
     let resolver = bed.resolver(ResolverOptions::default());
@@ -78,7 +78,7 @@ async fn read_through_does_not_block_other_lookups() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn slow_read_through_is_not_an_outage() {
-    let bed = TestBed::start(1).await;
+    let bed = ResolverBed::start(1).await;
     bed.directory.put("d-1", Some("hub-1"));
     bed.directory.read_through_ms.store(300, Ordering::SeqCst);
     let resolver = bed.resolver(fast_fallback());
@@ -89,7 +89,7 @@ async fn slow_read_through_is_not_an_outage() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn read_through_that_times_out_does_not_blame_the_cluster() {
-    let bed = TestBed::start(1).await;
+    let bed = ResolverBed::start(1).await;
     bed.directory.read_through_ms.store(600_000, Ordering::SeqCst);
     let resolver = bed.resolver(ResolverOptions::default()).with_last_resort(Source::Linearizable);
     let error = resolver.with_deadline(Duration::from_secs(3)).resolve("new").await.unwrap_err();
@@ -99,7 +99,7 @@ async fn read_through_that_times_out_does_not_blame_the_cluster() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn caller_that_stops_waiting_learns_that_the_quorum_is_lost() {
-    let bed = TestBed::start(1).await;
+    let bed = ResolverBed::start(1).await;
     bed.directory.set_quorum(false);
     let resolver = bed.resolver(ResolverOptions::default()).with_last_resort(Source::Linearizable);
     let error = resolver.with_deadline(Duration::from_secs(3)).resolve("d-1").await.unwrap_err();
@@ -109,7 +109,7 @@ async fn caller_that_stops_waiting_learns_that_the_quorum_is_lost() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn partitioned_node_is_avoided() {
-    let bed = TestBed::start(3).await;
+    let bed = ResolverBed::start(3).await;
     bed.directory.put("d-1", Some("hub-1"));
     bed.nodes[1].is_partitioned.store(true, Ordering::SeqCst);
     let resolver = bed.resolver(ResolverOptions::default());
@@ -122,7 +122,7 @@ async fn partitioned_node_is_avoided() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn not_found_does_not_wait_for_hung_hedge() {
-    let bed = TestBed::start(2).await;
+    let bed = ResolverBed::start(2).await;
     bed.nodes[0].delay_ms.store(50, Ordering::SeqCst);
     bed.nodes[1].delay_ms.store(5_000, Ordering::SeqCst);
     let options = Options { hedge_after: Duration::from_millis(10), ..fast_options() };
@@ -137,7 +137,7 @@ async fn not_found_does_not_wait_for_hung_hedge() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn consistency_levels_have_independent_breakers() {
-    let bed = TestBed::start(1).await;
+    let bed = ResolverBed::start(1).await;
     bed.directory.put("d-1", Some("hub-1"));
     let patience = Duration::from_millis(300);
     let resolver = bed.resolver(ResolverOptions { patience, ..ResolverOptions::default() });

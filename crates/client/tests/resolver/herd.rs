@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use berth_client::{Client, Options, Resolver, ResolverOptions, Source};
 use tokio::task::JoinSet;
 
-use crate::test_bed::{TestBed, fast_fallback, fast_options};
+use crate::test_bed::{ResolverBed, fast_fallback, fast_options};
 
 /// Returns the peak number of requests in any one second.
 fn busiest_second(request_times: &[Instant]) -> usize {
@@ -17,7 +17,7 @@ fn busiest_second(request_times: &[Instant]) -> usize {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn callers_share_one_probe_during_outage() {
-    let bed = TestBed::start(1).await;
+    let bed = ResolverBed::start(1).await;
     bed.directory.put("d-1", Some("hub-1"));
     bed.directory.set_quorum(false);
     let options = ResolverOptions { last_resort: Source::Linearizable, ..fast_fallback() };
@@ -39,7 +39,7 @@ async fn callers_share_one_probe_during_outage() {
 
 #[tokio::test]
 async fn probes_do_not_count_as_retries() {
-    let bed = TestBed::start(1).await;
+    let bed = ResolverBed::start(1).await;
     bed.directory.set_quorum(false);
     let options = Options { attempts_max: 2, hedge_after: Duration::from_secs(60), ..fast_options() };
     let resolver = Resolver::new(bed.client(options), fast_fallback()).unwrap();
@@ -66,7 +66,7 @@ async fn hundred_clients_recover_without_herd() {
 }
 
 async fn check_recovery(client_count: usize) {
-    let bed = TestBed::start(1).await;
+    let bed = ResolverBed::start(1).await;
     bed.directory.put("d-1", Some("hub-1"));
     bed.directory.set_quorum(false);
     let addresses = bed.addresses();

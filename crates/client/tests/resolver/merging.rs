@@ -7,7 +7,7 @@ use berth_client::{ApiError, Client, Error, Options, Resolver, ResolverOptions, 
 use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, join_all};
 
-use crate::test_bed::{TestBed, fast_options};
+use crate::test_bed::{ResolverBed, fast_options};
 
 /// No lookup times out or is hedged within this time.
 const LONG: Duration = Duration::from_secs(60);
@@ -25,7 +25,7 @@ type Hubs = BoxFuture<'static, Result<Vec<Option<String>>, Error>>;
 
 /// A node that holds its responses, and a client whose call slots are taken.
 struct Busy {
-    bed: TestBed,
+    bed: ResolverBed,
     resolver: Resolver,
     path: Path,
     _calls: [Hubs; 2],
@@ -33,7 +33,7 @@ struct Busy {
 
 impl Busy {
     async fn start(path: Path) -> Self {
-        let bed = TestBed::start(1).await;
+        let bed = ResolverBed::start(1).await;
         for n in 1..=4 {
             bed.directory.put(&format!("d-{n}"), Some(&format!("hub-{n}")));
         }

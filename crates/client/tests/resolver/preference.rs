@@ -6,12 +6,12 @@ use std::time::Duration;
 use berth_client::{Client, Options, bounded, linearizable, local, v1};
 
 use crate::link::Link;
-use crate::test_bed::{TestBed, fast_options};
+use crate::test_bed::{ResolverBed, fast_options};
 
 const FROZEN_MS: u64 = 600_000;
 
 /// Returns a client that is given `near`, and has discovered all nodes of `bed`.
-async fn connect(bed: &TestBed, near: &[String], hedge_after: Duration) -> Client {
+async fn connect(bed: &ResolverBed, near: &[String], hedge_after: Duration) -> Client {
     bed.directory.put("d-1", Some("hub-1"));
     for node in &bed.nodes {
         *node.status.members.lock().unwrap() = bed.addresses();
@@ -23,15 +23,15 @@ async fn connect(bed: &TestBed, near: &[String], hedge_after: Duration) -> Clien
     client
 }
 
-async fn without_hedges(bed: &TestBed) -> Client {
+async fn without_hedges(bed: &ResolverBed) -> Client {
     connect(bed, &bed.addresses()[..1], Duration::from_secs(600)).await
 }
 
-fn far_calls(bed: &TestBed) -> u64 {
+fn far_calls(bed: &ResolverBed) -> u64 {
     bed.calls() - bed.nodes[0].calls()
 }
 
-async fn assert_stays_near(bed: &TestBed, client: &Client, consistency: Option<v1::Consistency>) {
+async fn assert_stays_near(bed: &ResolverBed, client: &Client, consistency: Option<v1::Consistency>) {
     let before = far_calls(bed);
     for _ in 0..6 {
         client.lookup("d-1", consistency.clone()).await.unwrap();
@@ -39,7 +39,7 @@ async fn assert_stays_near(bed: &TestBed, client: &Client, consistency: Option<v
     assert_eq!(far_calls(bed), before, "{consistency:?}");
 }
 
-async fn wait_for_return(bed: &TestBed, client: &Client) {
+async fn wait_for_return(bed: &ResolverBed, client: &Client) {
     let before = bed.nodes[0].calls();
     while bed.nodes[0].calls() == before {
         client.lookup("d-1", linearizable()).await.unwrap();
@@ -49,7 +49,7 @@ async fn wait_for_return(bed: &TestBed, client: &Client) {
 
 #[tokio::test]
 async fn steady_lookups_stay_at_the_endpoint() {
-    let bed = TestBed::start(3).await;
+    let bed = ResolverBed::start(3).await;
     let client = without_hedges(&bed).await;
     for consistency in [linearizable(), bounded(Duration::from_secs(5)), local()] {
         assert_stays_near(&bed, &client, consistency).await;
@@ -58,7 +58,7 @@ async fn steady_lookups_stay_at_the_endpoint() {
 
 #[tokio::test]
 async fn linearizable_lookup_that_waits_for_other_regions_is_not_hedged_there() {
-    let bed = TestBed::start(3).await;
+    let bed = ResolverBed::start(3).await;
     let client = connect(&bed, &bed.addresses()[..1], Duration::from_millis(1)).await;
     bed.nodes[0].delay_ms.store(20, Ordering::SeqCst);
     client.lookup("d-1", linearizable()).await.unwrap();
@@ -67,7 +67,7 @@ async fn linearizable_lookup_that_waits_for_other_regions_is_not_hedged_there() 
 
 #[tokio::test]
 async fn retry_goes_to_the_other_endpoint() {
-    let mut bed = TestBed::start(4).await;
+    let mut bed = ResolverBed::start(4).await;
     let client = connect(&bed, &bed.addresses()[..2], Duration::from_secs(600)).await;
     bed.links[0].cut().await;
     for _ in 0..6 {
@@ -78,7 +78,7 @@ async fn retry_goes_to_the_other_endpoint() {
 
 #[tokio::test]
 async fn lookups_leave_a_dead_endpoint_and_return() {
-    let mut bed = TestBed::start(3).await;
+    let mut bed = ResolverBed::start(3).await;
     let client = without_hedges(&bed).await;
     bed.links[0].cut().await;
     for consistency in [local(), linearizable()] {
@@ -93,7 +93,7 @@ async fn lookups_leave_a_dead_endpoint_and_return() {
 #[tokio::test]
 async fn hedges_get_past_a_frozen_endpoint_and_its_advertised_address() {
     for consistency in [local(), linearizable()] {
-        let bed = TestBed::start(2).await;
+        let bed = ResolverBed::start(2).await;
         let proxy = Link::new(bed.links[0].address).await;
         let client = connect(&bed, &[proxy.address.to_string()], Duration::from_millis(10)).await;
         bed.nodes[0].delay_ms.store(FROZEN_MS, Ordering::SeqCst);
@@ -103,7 +103,7 @@ async fn hedges_get_past_a_frozen_endpoint_and_its_advertised_address() {
 
 #[tokio::test]
 async fn isolated_endpoint_loses_only_the_reads_that_it_refuses() {
-    let bed = TestBed::start(3).await;
+    let bed = ResolverBed::start(3).await;
     let client = without_hedges(&bed).await;
     bed.nodes[0].is_partitioned.store(true, Ordering::SeqCst);
     bed.nodes[0].fall_behind();
@@ -116,7 +116,7 @@ async fn isolated_endpoint_loses_only_the_reads_that_it_refuses() {
 
 #[tokio::test]
 async fn local_reads_leave_a_stale_endpoint_for_a_fresh_one() {
-    let bed = TestBed::start(3).await;
+    let bed = ResolverBed::start(3).await;
     let client = connect(&bed, &bed.addresses()[..2], Duration::from_secs(600)).await;
     bed.nodes[0].fall_behind_since(Duration::from_secs(10));
     for _ in 0..6 {
@@ -127,7 +127,7 @@ async fn local_reads_leave_a_stale_endpoint_for_a_fresh_one() {
 
 #[tokio::test]
 async fn local_reads_stay_at_the_only_endpoint_while_it_is_stale() {
-    let bed = TestBed::start(3).await;
+    let bed = ResolverBed::start(3).await;
     let client = without_hedges(&bed).await;
     bed.nodes[0].fall_behind_since(Duration::from_secs(10));
     assert_stays_near(&bed, &client, local()).await;
@@ -135,7 +135,7 @@ async fn local_reads_stay_at_the_only_endpoint_while_it_is_stale() {
 
 #[tokio::test]
 async fn local_reads_in_a_cut_off_region_wait_for_no_other_node() {
-    let bed = TestBed::start(3).await;
+    let bed = ResolverBed::start(3).await;
     let client = without_hedges(&bed).await;
     bed.nodes[0].is_partitioned.store(true, Ordering::SeqCst);
     bed.nodes[1..].iter().for_each(|node| node.delay_ms.store(FROZEN_MS, Ordering::SeqCst));

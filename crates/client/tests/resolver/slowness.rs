@@ -12,7 +12,7 @@ use proptest::strategy::ValueTree;
 use proptest::test_runner::{Config, RngSeed, TestRunner};
 use tokio::task::JoinSet;
 
-use crate::test_bed::{TestBed, fast_options};
+use crate::test_bed::{ResolverBed, fast_options};
 
 const SEEDS: u64 = 24;
 const DEVICES: [&str; 2] = ["d-1", "d-2"];
@@ -55,14 +55,14 @@ impl HubFailure for NotFound {
     }
 }
 
-struct World {
-    bed: TestBed,
+struct SlowCluster {
+    bed: ResolverBed,
     resolver: Resolver,
 }
 
-impl World {
+impl SlowCluster {
     async fn start(patience: Duration) -> Self {
-        let bed = TestBed::start(1).await;
+        let bed = ResolverBed::start(1).await;
         // The test would mistake a hedge of an earlier lookup for the request that it waits for.
         let options = Options { deadline: LONG, hedge_after: LONG, attempts_max: u32::MAX, ..fast_options() };
         let client = bed.client(options);
@@ -179,7 +179,7 @@ async fn callers_follow_devices_under_delays_and_outages() {
         let mut runner = TestRunner::new(Config { rng_seed: RngSeed::Fixed(seed), ..Config::default() });
         let (patience, steps) = case().new_tree(&mut runner).unwrap().current();
         let run = async move {
-            let mut world = World::start(patience).await;
+            let mut world = SlowCluster::start(patience).await;
             for (step, caller, device) in steps {
                 let result = tokio::time::timeout(LONG, world.take(step, caller, device)).await;
                 assert!(result.is_ok(), "seed {seed}: {step:?} for {caller:?} has not ended");

@@ -419,13 +419,13 @@ impl LookupService for MockNode {
 }
 
 /// A mock cluster with each node behind a link that can be cut.
-pub struct TestBed {
+pub struct ResolverBed {
     pub directory: Arc<MockDirectory>,
     pub nodes: Vec<MockNode>,
     pub links: Vec<Link>,
 }
 
-impl TestBed {
+impl ResolverBed {
     pub async fn start(count: usize) -> Self {
         let directory = Arc::new(MockDirectory::default());
         directory.set_quorum(true);

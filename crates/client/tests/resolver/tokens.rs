@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use berth_client::{Client, Options, ResolveError, Resolver, ResolverOptions, Source, at_least, local};
 
-use crate::test_bed::{TestBed, fast_fallback, fast_options};
+use crate::test_bed::{ResolverBed, fast_fallback, fast_options};
 
 /// Starts one node that stops replicating after it has served `d-1` on `hub-1`.
-async fn start_lagging_node() -> (TestBed, Resolver) {
-    let bed = TestBed::start(1).await;
+async fn start_lagging_node() -> (ResolverBed, Resolver) {
+    let bed = ResolverBed::start(1).await;
     bed.directory.put("d-1", Some("hub-1"));
     let client = bed.client(Options { deadline: Duration::from_millis(400), ..fast_options() });
     let resolver = Resolver::new(client, fast_fallback()).unwrap();
@@ -38,7 +38,7 @@ async fn at_least_never_falls_back_below_token() {
 /// One address belongs to another cluster, in which the devices have different hubs or do not exist.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn foreign_cluster_responses_are_ignored() {
-    let (bed, other) = (TestBed::start(2).await, TestBed::start(1).await);
+    let (bed, other) = (ResolverBed::start(2).await, ResolverBed::start(1).await);
     other.directory.cluster.store(1, Ordering::SeqCst);
     for device in ["d-1", "d-2"] {
         bed.directory.put(device, Some("hub-1"));
@@ -63,7 +63,7 @@ async fn foreign_cluster_responses_are_ignored() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn error_names_the_foreign_cluster_if_only_it_answers() {
-    let mut bed = TestBed::start(3).await;
+    let mut bed = ResolverBed::start(3).await;
     bed.directory.put("d-1", Some("hub-1"));
     let resolver = bed.resolver(fast_fallback());
     resolver.resolve("d-1").await.unwrap();
@@ -76,8 +76,8 @@ async fn error_names_the_foreign_cluster_if_only_it_answers() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn advertised_addresses_of_another_cluster_get_no_lookup() {
-    let bed = TestBed::start(1).await;
-    let other = TestBed::start(3).await;
+    let bed = ResolverBed::start(1).await;
+    let other = ResolverBed::start(3).await;
     other.directory.cluster.store(1, Ordering::SeqCst);
     bed.directory.put("d-1", Some("hub-1"));
     *bed.nodes[0].status.members.lock().unwrap() = other.addresses();
@@ -93,7 +93,7 @@ async fn advertised_addresses_of_another_cluster_get_no_lookup() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn client_follows_its_only_endpoint_to_a_new_cluster() {
-    let bed = TestBed::start(3).await;
+    let bed = ResolverBed::start(3).await;
     bed.directory.put("d-1", Some("hub-1"));
     *bed.nodes[0].status.members.lock().unwrap() = bed.addresses();
     let client = Client::connect(&bed.addresses()[..1], fast_options()).unwrap();
@@ -108,7 +108,7 @@ async fn client_follows_its_only_endpoint_to_a_new_cluster() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn old_token_does_not_rewind_session() {
-    let bed = TestBed::start(2).await;
+    let bed = ResolverBed::start(2).await;
     bed.directory.put("d-1", Some("hub-1"));
     let resolver = bed.resolver(ResolverOptions::default());
     resolver.resolve("d-1").await.unwrap();
@@ -137,7 +137,7 @@ async fn not_found_advances_session() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn restore_clears_last_known_cache() {
-    let mut bed = TestBed::start(1).await;
+    let mut bed = ResolverBed::start(1).await;
     bed.directory.put("d-1", Some("hub-1"));
     let client = bed.client(Options { deadline: Duration::from_secs(1), ..fast_options() });
     let resolver = Resolver::new(client.clone(), fast_fallback()).unwrap();
@@ -152,7 +152,7 @@ async fn restore_clears_last_known_cache() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn cache_file_keeps_restore_epoch() {
-    let (restored, superseded) = (TestBed::start(1).await, TestBed::start(1).await);
+    let (restored, superseded) = (ResolverBed::start(1).await, ResolverBed::start(1).await);
     restored.directory.restore_epoch.store(1_800_000_000, Ordering::SeqCst);
     restored.directory.put("d-1", Some("hub-1"));
     superseded.directory.put("d-1", Some("hub-2"));

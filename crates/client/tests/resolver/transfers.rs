@@ -7,7 +7,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::net::{TcpListener, TcpStream};
 
-use crate::test_bed::TestBed;
+use crate::test_bed::ResolverBed;
 
 const HEDGE_AFTER: Duration = Duration::from_secs(1);
 
@@ -23,7 +23,7 @@ async fn trickle(mut from: OwnedReadHalf, mut to: OwnedWriteHalf) {
 
 /// Looks a device up 2,000 times in one batch, over a slow link. Returns the number of hedges.
 async fn count_hedges(device: &str, hub: &str) -> u64 {
-    let bed = TestBed::start(1).await;
+    let bed = ResolverBed::start(1).await;
     bed.directory.put(device, Some(hub));
     let node = bed.links[0].address;
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();

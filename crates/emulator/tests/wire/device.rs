@@ -11,7 +11,7 @@ use tokio::net::TcpListener;
 use crate::support::*;
 
 /// Returns the HTTP status of a GET for the device on hub A and on hub B.
-async fn hub_statuses(bed: &TestBed, id: &str) -> [u16; 2] {
+async fn hub_statuses(bed: &EmulatorBed, id: &str) -> [u16; 2] {
     let path = format!("/devices/{id}");
     [
         bed.call("GET", HUB_A, &path, request()).await.status,
@@ -21,7 +21,7 @@ async fn hub_statuses(bed: &TestBed, id: &str) -> [u16; 2] {
 
 #[tokio::test]
 async fn device_registers_with_individual_key() {
-    let bed = TestBed::new().await;
+    let bed = EmulatorBed::new().await;
     let extra = json!({ "iotHubs": [HUB_A], "deviceId": "Pump#1", "capabilities": { "iotEdge": true },
         "initialTwin": { "tags": { "ring": 1 }, "properties": { "desired": { "on": true } } } });
     bed.enroll("Dev-1", extra).await;
@@ -66,7 +66,7 @@ async fn device_registers_with_individual_key() {
 
 #[tokio::test]
 async fn device_registers_with_derived_key() {
-    let bed = TestBed::new().await;
+    let bed = EmulatorBed::new().await;
     let keys = json!({ "primaryKey": KEY, "secondaryKey": KEY });
     let group =
         json!({ "enrollmentGroupId": "g", "attestation": { "type": "symmetricKey", "symmetricKey": keys } });
@@ -95,7 +95,7 @@ async fn device_registers_with_derived_key() {
 
 #[tokio::test]
 async fn enrollment_change_applies_at_next_registration() {
-    let bed = TestBed::new().await;
+    let bed = EmulatorBed::new().await;
     bed.enroll("dev-1", json!({ "iotHubs": [HUB_A] })).await;
     bed.register("dev-1", &key()).await;
     let patch = request().body(json!({ "tags": { "kept": true } }));
@@ -115,7 +115,7 @@ async fn enrollment_change_applies_at_next_registration() {
 
 #[tokio::test]
 async fn reset_policy_clears_twin_and_never_policy_keeps_hub() {
-    let bed = TestBed::new().await;
+    let bed = EmulatorBed::new().await;
     let reset = json!({ "updateHubAssignment": true, "migrateDeviceData": false });
     let never = json!({ "updateHubAssignment": false, "migrateDeviceData": false });
     let twin = json!({ "tags": { "initial": 1 }, "properties": { "desired": {} } });
@@ -150,7 +150,7 @@ async fn move_mode_determines_which_hub_has_identity() {
         (MoveMode::Atomic, [200, 404], [404, 200]),
         (MoveMode::Both, [200, 404], [200, 200]),
     ] {
-        let bed = TestBed::new().await;
+        let bed = EmulatorBed::new().await;
         bed.command(Command::Moving { dps: DPS.into(), moving, overlap_ms: 5_000 }).await;
         bed.enroll("dev-1", json!({ "iotHubs": [HUB_A] })).await;
         bed.register("dev-1", &key()).await;
@@ -166,7 +166,7 @@ async fn move_mode_determines_which_hub_has_identity() {
 
 #[tokio::test]
 async fn deleted_registration_reuses_hub_identity() {
-    let bed = TestBed::new().await;
+    let bed = EmulatorBed::new().await;
     bed.enroll("dev-1", json!({ "iotHubs": [HUB_A] })).await;
     bed.register("dev-1", &key()).await;
     bed.call("DELETE", DPS, "/registrations/dev-1", request()).await.expect(204);
@@ -181,7 +181,7 @@ async fn deleted_registration_reuses_hub_identity() {
 
 #[tokio::test]
 async fn disabled_enrollment_keeps_hub_identity() {
-    let bed = TestBed::new().await;
+    let bed = EmulatorBed::new().await;
     bed.enroll("dev-1", json!({ "iotHubs": [HUB_A] })).await;
     bed.register("dev-1", &key()).await;
     bed.enroll("dev-1", json!({ "iotHubs": [HUB_A], "provisioningStatus": "disabled" })).await;
@@ -193,13 +193,13 @@ async fn disabled_enrollment_keeps_hub_identity() {
 
 #[tokio::test]
 async fn concurrent_registrations_conflict_by_default() {
-    let bed = TestBed::new().await;
+    let bed = EmulatorBed::new().await;
     bed.enroll("dev-1", json!({})).await;
     bed.device("PUT", "dev-1", "/register", &key(), json!({})).await.expect(202);
     let second = bed.device("PUT", "dev-1", "/register", &key(), json!({})).await.expect(409).body;
     assert_eq!((&second["errorCode"], &second["message"]), (&json!(409_203), &json!("Precondition failed.")));
 
-    let starting = TestBed::with_config(|config| {
+    let starting = EmulatorBed::with_config(|config| {
         config.switches.register_while_assigning = RegisterWhileAssigning::SameOperation;
     });
     let bed = starting.await;
@@ -211,7 +211,7 @@ async fn concurrent_registrations_conflict_by_default() {
 
 #[tokio::test]
 async fn allocation_follows_enrollment_policy() {
-    let bed = TestBed::new().await;
+    let bed = EmulatorBed::new().await;
     let hub = |id: &'static str, extra: Value| {
         let bed = &bed;
         async move {
@@ -232,7 +232,7 @@ async fn allocation_follows_enrollment_policy() {
 
 #[tokio::test]
 async fn registrations_and_polls_have_separate_quotas() {
-    let bed = TestBed::with_config(|config| config.switches.registrations_count_as_operations = true).await;
+    let bed = EmulatorBed::with_config(|config| config.switches.registrations_count_as_operations = true).await;
     bed.enroll("dev-1", json!({ "iotHubs": [HUB_A] })).await;
     let accepted = bed.device("PUT", "dev-1", "/register", &key(), json!({})).await.expect(202).body;
     let suffix = format!("/operations/{}", accepted["operationId"].as_str().unwrap());
@@ -256,7 +256,7 @@ async fn registrations_and_polls_have_separate_quotas() {
 
 #[tokio::test]
 async fn target_outage_fails_move_and_restores_identity() {
-    let bed = TestBed::new().await;
+    let bed = EmulatorBed::new().await;
     bed.enroll("dev-1", json!({ "iotHubs": [HUB_A] })).await;
     bed.register("dev-1", &key()).await;
     bed.enroll("dev-1", json!({ "iotHubs": [HUB_B] })).await;
@@ -271,7 +271,7 @@ async fn target_outage_fails_move_and_restores_identity() {
 
 #[tokio::test]
 async fn assignments_wait_for_target_registry_quota() {
-    let bed = TestBed::with_config(|config| config.throttle.factor = 0.1).await;
+    let bed = EmulatorBed::with_config(|config| config.throttle.factor = 0.1).await;
     bed.command(Command::Throttle { enabled: false, factor: 0.1 }).await;
     for index in 0..12 {
         bed.enroll(&format!("dev-{index}"), json!({ "iotHubs": [HUB_A] })).await;
@@ -281,7 +281,7 @@ async fn assignments_wait_for_target_registry_quota() {
         let id = format!("dev-{index}");
         bed.device("PUT", &id, "/register", &key(), json!({})).await.expect(202);
     }
-    async fn devices(bed: &TestBed) -> u64 {
+    async fn devices(bed: &EmulatorBed) -> u64 {
         bed.command(Command::Status).await["hubs"][0]["devices"].as_u64().unwrap()
     }
     bed.advance_ms(1_000);
@@ -331,7 +331,7 @@ fn custom_allocation(url: &str) -> Value {
 }
 
 /// Registers `dev-1` and polls until the operation ends. Advances the clock by `step_ms` after each poll.
-async fn register_by_webhook(bed: &TestBed, step_ms: u64) -> Value {
+async fn register_by_webhook(bed: &EmulatorBed, step_ms: u64) -> Value {
     let accepted = bed
         .device("PUT", "dev-1", "/register", &key(), json!({ "payload": { "kind": "pump" } }))
         .await
@@ -353,7 +353,7 @@ async fn register_by_webhook(bed: &TestBed, step_ms: u64) -> Value {
 
 #[tokio::test]
 async fn webhook_receives_context_and_chooses_hub() {
-    let bed = TestBed::new().await;
+    let bed = EmulatorBed::new().await;
     bed.command(Command::Throttle { enabled: false, factor: 1.0 }).await;
     let response = json!({ "iotHubHostName": HUB_B, "payload": { "hello": 1 },
         "initialTwin": { "tags": { "by": "hook" }, "properties": { "desired": {} } } });
@@ -396,7 +396,7 @@ async fn webhook_failures_map_to_error_codes() {
         (vec![(200, json!({ "iotHubHostName": "hub-c.azure-devices.net" }))], 400_207),
         (vec![(503, json!({})); 11], 400_207),
     ] {
-        let bed = TestBed::new().await;
+        let bed = EmulatorBed::new().await;
         bed.command(Command::Throttle { enabled: false, factor: 1.0 }).await;
         let response = responses[0].clone();
         let attempts = responses.len();
@@ -415,7 +415,7 @@ async fn webhook_failures_map_to_error_codes() {
 
 #[tokio::test]
 async fn failing_webhook_does_not_block_others() {
-    let bed = TestBed::new().await;
+    let bed = EmulatorBed::new().await;
     bed.command(Command::Throttle { enabled: false, factor: 1.0 }).await;
     // Equal to the webhook concurrency limit. All of these requests will be waiting for a retry.
     const DEAD: usize = 64;
@@ -436,7 +436,7 @@ async fn failing_webhook_does_not_block_others() {
 
 #[tokio::test]
 async fn device_id_change_follows_reprovision_policy() {
-    let bed = TestBed::new().await;
+    let bed = EmulatorBed::new().await;
     let policy = |update, migrate| json!({ "updateHubAssignment": update, "migrateDeviceData": migrate });
     let enroll = async |device: &str, policy: Value| {
         let twin = json!({ "tags": { "initial": 1 } });
@@ -478,7 +478,7 @@ async fn device_id_change_follows_reprovision_policy() {
 #[tokio::test]
 async fn failed_registration_is_visible_with_switch() {
     let bed =
-        TestBed::with_config(|config| config.switches.failed_registration = FailedRegistration::State).await;
+        EmulatorBed::with_config(|config| config.switches.failed_registration = FailedRegistration::State).await;
     bed.command(Command::Throttle { enabled: false, factor: 1.0 }).await;
     let (url, _) = webhook(vec![(400, json!({}))]).await;
     bed.enroll("dev-1", custom_allocation(&url)).await;
@@ -490,7 +490,7 @@ async fn failed_registration_is_visible_with_switch() {
 
 #[tokio::test]
 async fn invalid_device_requests_are_rejected() {
-    let bed = TestBed::new().await;
+    let bed = EmulatorBed::new().await;
     bed.enroll("dev-1", json!({})).await;
     let other = json!({ "registrationId": "dev-2" });
     assert_eq!(

@@ -10,7 +10,7 @@ fn body(id: &str) -> serde_json::Value {
 
 #[tokio::test]
 async fn enrollment_create_read_replace_delete() {
-    let bed = TestBed::new().await;
+    let bed = EmulatorBed::new().await;
     let path = "/enrollments/dev-1";
     let created = bed.call("PUT", DPS, path, request().body(body("dev-1"))).await.expect(200).body;
     assert_eq!(created["createdDateTimeUtc"], created["lastUpdatedDateTimeUtc"]);
@@ -49,7 +49,7 @@ async fn enrollment_create_read_replace_delete() {
 
 #[tokio::test]
 async fn unknown_fields_are_stored_and_null_ones_are_not() {
-    let bed = TestBed::new().await;
+    let bed = EmulatorBed::new().await;
     let mut sent = body("dev-1");
     sent["futureField"] = json!("later");
     sent["capabilities"] = json!({ "iotEdge": true, "more": 1 });
@@ -68,7 +68,7 @@ async fn unknown_fields_are_stored_and_null_ones_are_not() {
 
 #[tokio::test]
 async fn invalid_initial_twin_is_rejected() {
-    let bed = TestBed::new().await;
+    let bed = EmulatorBed::new().await;
     let mut sent = body("dev-1");
     sent["initialTwin"] = json!({ "tags": { "a.b": 1 } });
     let rejected = bed.call("PUT", DPS, "/enrollments/dev-1", request().body(sent)).await.expect(400);
@@ -78,7 +78,7 @@ async fn invalid_initial_twin_is_rejected() {
 
 #[tokio::test]
 async fn body_without_id_is_rejected() {
-    let bed = TestBed::new().await;
+    let bed = EmulatorBed::new().await;
     for path in ["/enrollments/dev-1", "/enrollmentGroups/dev-1"] {
         let without_id = json!({ "attestation": { "type": "symmetricKey" } });
         let rejected = bed.call("PUT", DPS, path, request().body(without_id)).await.expect(400);
@@ -88,7 +88,7 @@ async fn body_without_id_is_rejected() {
 
 #[tokio::test]
 async fn non_json_content_type_is_rejected() {
-    let bed = TestBed::new().await;
+    let bed = EmulatorBed::new().await;
     let as_text = |body| request().with_header("content-type", "text/plain").body(body);
     bed.call("PUT", DPS, "/enrollments/dev-1", as_text(body("dev-1"))).await.expect(415);
     bed.call("POST", DPS, "/enrollments/query", as_text(json!({ "query": "SELECT *" }))).await.expect(415);
@@ -102,7 +102,7 @@ async fn non_json_content_type_is_rejected() {
 
 #[tokio::test]
 async fn webhook_api_version_is_validated() {
-    let bed = TestBed::new().await;
+    let bed = EmulatorBed::new().await;
     for (version, status) in [("", 400), ("banana", 400), ("2018-04-01", 400), ("2018-09-01-preview", 200)] {
         let mut sent = body("dev-1");
         sent["customAllocationDefinition"] =
@@ -113,7 +113,7 @@ async fn webhook_api_version_is_validated() {
 
 #[tokio::test]
 async fn keys_of_other_attestation_type_are_rejected() {
-    let bed = TestBed::new().await;
+    let bed = EmulatorBed::new().await;
     let keys = json!({ "primaryKey": KEY, "secondaryKey": KEY });
     for attestation in [
         json!({ "type": "none", "symmetricKey": keys }),
@@ -130,7 +130,7 @@ async fn keys_of_other_attestation_type_are_rejected() {
 
 #[tokio::test]
 async fn query_pages_cover_all_enrollments() {
-    let bed = TestBed::new().await;
+    let bed = EmulatorBed::new().await;
     for index in 0..25 {
         let path = format!("/enrollments/dev-{index}");
         bed.call("PUT", DPS, &path, request().body(body(&format!("dev-{index}")))).await.expect(200);
@@ -171,7 +171,7 @@ async fn query_pages_cover_all_enrollments() {
 
 #[tokio::test]
 async fn bulk_items_succeed_or_fail_independently() {
-    let bed = TestBed::new().await;
+    let bed = EmulatorBed::new().await;
     let bulk = |mode: &str, items: Vec<serde_json::Value>| {
         let bed = &bed;
         let body = json!({ "mode": mode, "enrollments": items });
@@ -207,7 +207,7 @@ async fn bulk_items_succeed_or_fail_independently() {
 
 #[tokio::test]
 async fn groups_have_the_same_operations() {
-    let bed = TestBed::new().await;
+    let bed = EmulatorBed::new().await;
     let group = json!({ "enrollmentGroupId": "g-1", "attestation": { "type": "symmetricKey" } });
     let path = "/enrollmentGroups/g-1";
     let put = bed.call("PUT", DPS, path, request().body(group.clone())).await.expect(200).body;
@@ -230,7 +230,7 @@ async fn groups_have_the_same_operations() {
 
 #[tokio::test]
 async fn invalid_enrollment_is_rejected_and_not_stored() {
-    let bed = TestBed::new().await;
+    let bed = EmulatorBed::new().await;
     let path = "/enrollments/dev-1";
     let mut bad = vec![
         json!([]),
@@ -264,7 +264,7 @@ async fn invalid_enrollment_is_rejected_and_not_stored() {
 
 #[tokio::test]
 async fn access_is_checked_by_signature_time_resource_and_right() {
-    let bed = TestBed::new().await;
+    let bed = EmulatorBed::new().await;
     let target = "/enrollments/none?api-version=2021-10-01";
     let expiry = START.unix_seconds() + 3_600;
     let get = |authorization: String| {
@@ -297,7 +297,7 @@ async fn access_is_checked_by_signature_time_resource_and_right() {
 
 #[tokio::test]
 async fn versions_methods_and_hosts_are_checked() {
-    let bed = TestBed::new().await;
+    let bed = EmulatorBed::new().await;
     let with = |host: &'static str| request().with_header("authorization", owner_token(host));
     for version in ["2018-11-01", "2019-03-31", "2026-04-01"] {
         let target = format!("/enrollments/none?api-version={version}&more=1");
@@ -327,7 +327,7 @@ async fn https_is_served_for_every_configured_host() {
     use hyper_util::rt::TokioIo;
     use rustls::pki_types::pem::PemObject as _;
     use rustls::pki_types::{CertificateDer, ServerName};
-    let bed = TestBed::new().await;
+    let bed = EmulatorBed::new().await;
     let mut roots = rustls::RootCertStore::empty();
     roots.add(CertificateDer::from_pem_slice(bed.running.ca_pem().as_bytes()).unwrap()).unwrap();
     #[expect(deprecated, reason = "the product uses ring")]
@@ -353,7 +353,7 @@ async fn https_is_served_for_every_configured_host() {
 #[tokio::test]
 async fn keep_alive_handles_chunked_and_empty_bodies() {
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
-    let bed = TestBed::new().await;
+    let bed = EmulatorBed::new().await;
     let mut stream = tokio::net::TcpStream::connect(bed.running.http_address().unwrap()).await.unwrap();
     let token = owner_token(DPS);
     let body = body("dev-1").to_string();

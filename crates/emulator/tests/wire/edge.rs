@@ -20,7 +20,7 @@ targetCondition = "*"
 content.deviceContent."properties.desired.x" = 1
 "#;
 
-async fn put(bed: &TestBed, hub: &str, id: &str, body: Value) -> Value {
+async fn put(bed: &EmulatorBed, hub: &str, id: &str, body: Value) -> Value {
     bed.call("PUT", hub, &format!("/devices/{id}"), request().body(body)).await.expect(200).body
 }
 
@@ -30,7 +30,7 @@ fn edge() -> Value {
 
 #[tokio::test]
 async fn update_of_edge_device_needs_its_scope() {
-    let bed = TestBed::new().await;
+    let bed = EmulatorBed::new().await;
     let gate = put(&bed, HUB_A, "gate", edge()).await;
     let generation = gate["generationId"].as_str().unwrap();
     assert_eq!(gate["deviceScope"], format!("ms-azure-iot-edge://gate-{generation}"));
@@ -46,7 +46,7 @@ async fn update_of_edge_device_needs_its_scope() {
 
 #[tokio::test]
 async fn query_finds_children_by_parent_scope() {
-    let bed = TestBed::new().await;
+    let bed = EmulatorBed::new().await;
     let scope = put(&bed, HUB_A, "gate", edge()).await["deviceScope"].take();
     let leaf = put(&bed, HUB_A, "leaf", json!({ "deviceScope": scope })).await;
     assert_eq!((&leaf["deviceScope"], &leaf["parentScopes"]), (&scope, &json!([scope])));
@@ -61,7 +61,7 @@ async fn query_finds_children_by_parent_scope() {
 
 #[tokio::test]
 async fn child_from_a_bulk_call_has_no_parent_scopes() {
-    let bed = TestBed::new().await;
+    let bed = EmulatorBed::new().await;
     let scope = put(&bed, HUB_A, "gate", edge()).await["deviceScope"].take();
     let items = json!([{ "id": "leaf", "importMode": "create", "deviceScope": scope }]);
     bed.call("POST", HUB_A, "/devices", request().body(items)).await.expect(200);
@@ -71,7 +71,7 @@ async fn child_from_a_bulk_call_has_no_parent_scopes() {
 
 #[tokio::test]
 async fn agent_twin_lists_matching_deployments() {
-    let (bed, hub) = (TestBed::from_toml(&format!("{CONFIG}{DEPLOYMENTS}")).await, "hub-c.azure-devices.net");
+    let (bed, hub) = (EmulatorBed::from_toml(&format!("{CONFIG}{DEPLOYMENTS}")).await, "hub-c.azure-devices.net");
     let listed = bed.call("GET", hub, "/configurations", request()).await.expect(200).body;
     assert_eq!(
         (&listed[0]["targetCondition"], &listed[1]["id"]),
@@ -87,7 +87,7 @@ async fn agent_twin_lists_matching_deployments() {
 
 #[tokio::test]
 async fn move_leaves_modules_and_parent_behind() {
-    let bed = TestBed::new().await;
+    let bed = EmulatorBed::new().await;
     bed.enroll("gate", json!({ "iotHubs": [HUB_A], "capabilities": { "iotEdge": true } })).await;
     bed.register("gate", &key()).await;
     let mut before = bed.call("GET", HUB_A, "/devices/gate", request()).await.body;

@@ -15,7 +15,7 @@ const SERVICES: [(&str, &str, &str, u16); 4] = [
 #[tokio::test]
 async fn token_is_valid_for_its_audience_until_it_expires() {
     let bed =
-        TestBed::from_toml(&format!("{CONFIG}[entra]\nidentity_header = 'h'\ntoken_lifetime_s = 60")).await;
+        EmulatorBed::from_toml(&format!("{CONFIG}[entra]\nidentity_header = 'h'\ntoken_lifetime_s = 60")).await;
     for (audience, host, path, _) in SERVICES {
         let target = format!("/msi/token?resource={audience}");
         bed.send("GET", "localhost", &target, request()).await.expect(401);
@@ -38,7 +38,7 @@ async fn token_is_valid_for_its_audience_until_it_expires() {
 
 #[tokio::test]
 async fn disabled_local_auth_rejects_keys_and_accepts_tokens() {
-    let bed = TestBed::with_config(|config| {
+    let bed = EmulatorBed::with_config(|config| {
         config.hubs[0].disable_local_auth = true;
         config.dps[0].disable_local_auth = true;
     })

@@ -21,7 +21,7 @@ fn fault(operation: &str, status: u16, count: u32) -> Command {
 
 #[tokio::test]
 async fn fault_applies_count_times_in_service_error_format() {
-    let bed = TestBed::new().await;
+    let bed = EmulatorBed::new().await;
     bed.command(fault("dps.enrollment.get", 500, 2)).await;
     for _ in 0..2 {
         let failed = bed.call("GET", DPS, "/enrollments/none", request()).await.expect(500);
@@ -40,7 +40,7 @@ async fn fault_applies_count_times_in_service_error_format() {
 
 #[tokio::test]
 async fn fault_can_return_malformed_body() {
-    let bed = TestBed::new().await;
+    let bed = EmulatorBed::new().await;
     let malformed = json!({ "operation": "dps.registration.get", "status": 200, "body": "{\"status\":" });
     let fault: FailNext = serde_json::from_value(malformed).unwrap();
     bed.command(Command::FailNext { fault }).await;
@@ -49,7 +49,7 @@ async fn fault_can_return_malformed_body() {
 
 #[tokio::test]
 async fn outage_affects_only_its_service() {
-    let bed = TestBed::new().await;
+    let bed = EmulatorBed::new().await;
     let outage = |service: &str, out| Command::Outage { service: service.into(), out };
     bed.command(outage(HUB_A, true)).await;
     bed.command(outage(DPS, true)).await;
@@ -70,7 +70,7 @@ async fn slow_save_does_not_block_requests() {
     // A write to a FIFO blocks until the reader opens it.
     let pipe = path.with_extension("new");
     assert!(std::process::Command::new("mkfifo").arg(&pipe).status().unwrap().success());
-    let bed = TestBed::with_config(|config| config.state_file = Some(path)).await;
+    let bed = EmulatorBed::with_config(|config| config.state_file = Some(path)).await;
     let (done_tx, done_rx) = std::sync::mpsc::channel();
     let reader = std::thread::spawn(move || {
         let in_time = done_rx.recv_timeout(std::time::Duration::from_secs(20)).is_ok();
@@ -91,7 +91,7 @@ async fn slow_save_does_not_block_requests() {
 
 #[tokio::test]
 async fn stale_reads_return_previous_values() {
-    let bed = TestBed::new().await;
+    let bed = EmulatorBed::new().await;
     bed.enroll("dev-1", json!({ "iotHubs": [HUB_A] })).await;
     bed.register("dev-1", &key()).await;
     bed.command(Command::Lie { service: DPS.into(), ms: 60_000 }).await;
@@ -112,7 +112,7 @@ async fn stale_reads_return_previous_values() {
 
 #[tokio::test]
 async fn cleared_stale_values_do_not_reappear() {
-    let bed = TestBed::new().await;
+    let bed = EmulatorBed::new().await;
     let stale_reads = |service: &str, ms| Command::Lie { service: service.into(), ms };
     for end in [Some(0), None] {
         let id = if end.is_some() { "one" } else { "two" };
@@ -148,7 +148,7 @@ async fn cleared_stale_values_do_not_reappear() {
 
 #[tokio::test]
 async fn method_fault_uses_nested_error_format() {
-    let bed = TestBed::new().await;
+    let bed = EmulatorBed::new().await;
     bed.command(fault("hub.method", 503, 1)).await;
     let call = request().body(json!({ "methodName": "m" }));
     let failed = bed.call("POST", HUB_A, "/twins/d/methods", call).await.expect(503);
@@ -158,7 +158,7 @@ async fn method_fault_uses_nested_error_format() {
 
 #[tokio::test]
 async fn latency_follows_emulator_clock() {
-    let bed = TestBed::new().await;
+    let bed = EmulatorBed::new().await;
     bed.command(Command::Latency { operation: "dps".into(), ms: 5_000 }).await;
     let get = bed.call("GET", DPS, "/enrollments/none", request());
     let mut get = std::pin::pin!(get);
@@ -170,8 +170,8 @@ async fn latency_follows_emulator_clock() {
 
 #[tokio::test]
 async fn control_api_is_opt_in_and_validates_commands() {
-    let bed = TestBed::new().await;
-    let post = |bed: &TestBed, body: Value, token: &str| {
+    let bed = EmulatorBed::new().await;
+    let post = |bed: &EmulatorBed, body: Value, token: &str| {
         let req = request().body(body).with_header("authorization", format!("Bearer {token}"));
         let target = "/_emulator/commands";
         let address = bed.running.http_address().unwrap();
@@ -181,7 +181,7 @@ async fn control_api_is_opt_in_and_validates_commands() {
         }
     };
     post(&bed, json!({ "command": "now" }), "x").await.expect(404);
-    let bed = TestBed::with_config(|config| {
+    let bed = EmulatorBed::with_config(|config| {
         config.control.enabled = true;
         config.control.token = Some(berth_emulator::Secret::new("control-token"));
     });
@@ -220,7 +220,7 @@ async fn state_survives_restart() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("state");
     let with_file = |config: &mut berth_emulator::Config| config.state_file = Some(path.clone());
-    let bed = TestBed::with_config(with_file).await;
+    let bed = EmulatorBed::with_config(with_file).await;
     bed.enroll("Dev-1", json!({ "iotHubs": [HUB_A], "more": 1 })).await;
     bed.register("dev-1", &key()).await;
     let patch = request().body(json!({ "tags": { "a": 1 } }));
@@ -234,7 +234,7 @@ async fn state_survives_restart() {
     bed.call("PATCH", ARM, &format!("{profile}/externalEndpoints/a"), off).await.expect(200);
     bed.running.stop().await.unwrap();
 
-    let bed = TestBed::with_config(with_file).await;
+    let bed = EmulatorBed::with_config(with_file).await;
     let enrollment = bed.call("GET", DPS, "/enrollments/dev-1", request()).await.expect(200).body;
     assert_eq!((&enrollment["registrationId"], &enrollment["more"]), (&json!("Dev-1"), &json!(1)));
     assert_eq!(enrollment["registrationState"]["assignedHub"], HUB_B);
@@ -264,7 +264,7 @@ async fn state_survives_restart() {
 
 #[tokio::test]
 async fn seed_creates_devices_and_place_moves_them() {
-    let bed = TestBed::new().await;
+    let bed = EmulatorBed::new().await;
     let seed = |hub: &str, count| Command::Seed {
         dps: DPS.into(),
         hub: hub.into(),

@@ -7,8 +7,8 @@ use crate::support::*;
 
 const GROUP: &str = "fleet";
 
-async fn fleet(devices: u32, change: impl FnOnce(&mut Config)) -> TestBed {
-    TestBed::with_config(|config| {
+async fn fleet(devices: u32, change: impl FnOnce(&mut Config)) -> EmulatorBed {
+    EmulatorBed::with_config(|config| {
         config.throttle.enabled = false;
         let group = json!({ "id_scope": SCOPE, "devices": devices, "enrollment_group": GROUP });
         let fleet: FleetConfig = serde_json::from_value(group).unwrap();
@@ -19,13 +19,13 @@ async fn fleet(devices: u32, change: impl FnOnce(&mut Config)) -> TestBed {
 }
 
 /// Returns the connection counts of both hubs.
-async fn connected(bed: &TestBed) -> [u64; 2] {
+async fn connected(bed: &EmulatorBed) -> [u64; 2] {
     let status = bed.command(Command::Status).await;
     [0, 1].map(|index| status["hubs"][index]["connected"].as_u64().unwrap())
 }
 
 /// Advances the clock until the connection counts satisfy `condition`.
-async fn advance_until(bed: &TestBed, step_ms: u64, condition: impl Fn([u64; 2]) -> bool) -> [u64; 2] {
+async fn advance_until(bed: &EmulatorBed, step_ms: u64, condition: impl Fn([u64; 2]) -> bool) -> [u64; 2] {
     for _ in 0..20_000 {
         let counts = connected(bed).await;
         if condition(counts) {
@@ -41,7 +41,7 @@ async fn advance_until(bed: &TestBed, step_ms: u64, condition: impl Fn([u64; 2])
     );
 }
 
-async fn set_group_hubs(bed: &TestBed, hubs: Value) {
+async fn set_group_hubs(bed: &EmulatorBed, hubs: Value) {
     let path = format!("/enrollmentGroups/{GROUP}");
     let keys =
         bed.call("POST", DPS, &format!("{path}/attestationmechanism"), request()).await.expect(200).body;
@@ -115,14 +115,14 @@ async fn individual_devices_survive_throttling_and_faults() {
 const DEVICE: &str = "/devices/sim-000000";
 const TWIN: &str = "/twins/sim-000000";
 
-async fn set_status(bed: &TestBed, hub: &str, status: &str, reason: Option<&str>) {
+async fn set_status(bed: &EmulatorBed, hub: &str, status: &str, reason: Option<&str>) {
     let mut body = bed.call("GET", hub, DEVICE, request()).await.expect(200).body;
     (body["status"], body["statusReason"]) = (json!(status), json!(reason));
     bed.call("PUT", hub, DEVICE, request().with_header("if-match", "*").body(body)).await.expect(200);
 }
 
 /// Advances the clock until only `hub` has the identity, and returns it.
-async fn await_move(bed: &TestBed, old: &str, hub: &str) -> Value {
+async fn await_move(bed: &EmulatorBed, old: &str, hub: &str) -> Value {
     for _ in 0..2_000 {
         let has_left = bed.call("GET", old, DEVICE, request()).await.status == 404;
         let found = bed.call("GET", hub, DEVICE, request()).await;

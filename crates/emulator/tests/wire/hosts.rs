@@ -10,7 +10,7 @@ const A_DEVICE: &str = "hub-a.device.azure-devices.net";
 #[tokio::test]
 async fn hub_linked_twice_has_one_registry() {
     let link = LinkedHub { host: A_DEVICE.into(), weight: 1, latency_ms: 0 };
-    let bed = TestBed::with_config(|config| config.dps[0].hubs.push(link)).await;
+    let bed = EmulatorBed::with_config(|config| config.dps[0].hubs.push(link)).await;
     let mut generations = Vec::new();
     for host in [HUB_A, A_DEVICE] {
         bed.enroll("d", json!({ "iotHubs": [host], "deviceId": "a;b" })).await;
@@ -26,7 +26,7 @@ async fn hub_linked_twice_has_one_registry() {
 
 #[tokio::test]
 async fn old_api_version_hides_and_drops_new_fields() {
-    let bed = TestBed::new().await;
+    let bed = EmulatorBed::new().await;
     let (new, signed) =
         ("/enrollments/d?api-version=2026-11-01", request().with_header("authorization", owner_token(DPS)));
     let body = json!({ "registrationId": "d", "attestation": { "type": "none" }, "namespaceName": "ns" });
@@ -44,7 +44,7 @@ async fn old_api_version_hides_and_drops_new_fields() {
 
 #[tokio::test]
 async fn old_device_moves_only_with_an_explicit_policy() {
-    let bed = TestBed::new().await;
+    let bed = EmulatorBed::new().await;
     let resource = format!("{SCOPE}/registrations/d");
     let token = sas(&resource, &key(), Some("registration"), START.unix_seconds() + 3_600);
     let registration = request().with_header("authorization", token).body(json!({ "registrationId": "d" }));
@@ -76,7 +76,7 @@ async fn policy_needs_old_hub_unless_switch_is_off() {
         ("reset_needs_old_hub = false", true, "failed"),
         ("reset_needs_old_hub = false", false, "assigned"),
     ] {
-        let bed = TestBed::from_toml(&format!("{CONFIG}[switches]\n{switch}")).await;
+        let bed = EmulatorBed::from_toml(&format!("{CONFIG}[switches]\n{switch}")).await;
         bed.enroll("d", json!({ "iotHubs": [HUB_A] })).await;
         bed.register("d", &key()).await;
         bed.enroll(

@@ -11,7 +11,7 @@ fn device(id: &str) -> TestRequest {
 
 #[tokio::test]
 async fn identity_writes_check_etag() {
-    let bed = TestBed::new().await;
+    let bed = EmulatorBed::new().await;
     let path = "/devices/dev%231%3Fx%25y";
     let id = "dev#1?x%y";
     let created = bed.call("PUT", HUB_A, path, device(id)).await.expect(200).body;
@@ -43,7 +43,7 @@ async fn identity_writes_check_etag() {
 
 #[tokio::test]
 async fn rights_and_api_version_are_enforced() {
-    let bed = TestBed::new().await;
+    let bed = EmulatorBed::new().await;
     let token = sas(HUB_A, &key(), Some("registryReadWrite"), START.unix_seconds() + 9_999);
     let with = || request().with_header("authorization", token.clone());
     bed.send("PUT", HUB_A, "/devices/d?api-version=2021-04-12", with().body(json!({}))).await.expect(200);
@@ -59,7 +59,7 @@ async fn rights_and_api_version_are_enforced() {
 
 #[tokio::test]
 async fn bulk_created_twin_starts_at_version_1() {
-    let bed = TestBed::new().await;
+    let bed = EmulatorBed::new().await;
     for (mode, version) in [("create", 1), ("updateTwin", 2)] {
         let items = json!([{ "id": "a", "importMode": mode, "properties": { "desired": { "mode": mode } } }]);
         bed.call("POST", HUB_A, "/devices/", request().body(items)).await.expect(200);
@@ -71,7 +71,7 @@ async fn bulk_created_twin_starts_at_version_1() {
 
 #[tokio::test]
 async fn bulk_ignores_case_and_applies_items_independently() {
-    let bed = TestBed::new().await;
+    let bed = EmulatorBed::new().await;
     let bulk = |items: Value| bed.call("POST", HUB_A, "/devices/", request().body(items));
     let success = bulk(json!([
         { "id": "a", "importMode": "create", "tags": { "ring": 1 } },
@@ -106,7 +106,7 @@ async fn bulk_ignores_case_and_applies_items_independently() {
 
 #[tokio::test]
 async fn queries_lag_behind_the_registry() {
-    let bed = TestBed::new().await;
+    let bed = EmulatorBed::new().await;
     bed.command(Command::QueryLag { hub: HUB_A.into(), ms: 1_400 }).await;
     let ids = || async {
         let body = request().body(json!({ "query": "SELECT deviceId FROM devices" }));
@@ -128,7 +128,7 @@ async fn queries_lag_behind_the_registry() {
 
 #[tokio::test]
 async fn method_response_follows_device_behaviour() {
-    let bed = TestBed::new().await;
+    let bed = EmulatorBed::new().await;
     bed.call("PUT", HUB_A, "/devices/d", device("d")).await.expect(200);
     let body = |extra: Value| {
         let mut body = json!({ "methodName": "m", "payload": [1], "responseTimeoutInSeconds": 5 });
@@ -194,7 +194,7 @@ async fn method_response_follows_device_behaviour() {
 
 #[tokio::test]
 async fn burst_is_delayed_then_rejected() {
-    let bed = TestBed::new().await;
+    let bed = EmulatorBed::new().await;
     let get = |limit| tokio::time::timeout(limit, bed.call("GET", HUB_A, "/devices/none", request()));
     for _ in 0..100 {
         get(std::time::Duration::from_secs(60)).await.expect("delayed within the quota").expect(404);
@@ -210,7 +210,7 @@ async fn burst_is_delayed_then_rejected() {
 
 #[tokio::test]
 async fn device_responses_have_an_etag_header() {
-    let bed = TestBed::new().await;
+    let bed = EmulatorBed::new().await;
     for (method, request) in [("PUT", device("d")), ("GET", request())] {
         let response = bed.call(method, HUB_A, "/devices/d", request).await.expect(200);
         let quoted = format!("\"{}\"", response.body["etag"].as_str().unwrap());
@@ -220,7 +220,7 @@ async fn device_responses_have_an_etag_header() {
 
 #[tokio::test]
 async fn empty_if_match_creates_an_identity() {
-    let bed = TestBed::new().await;
+    let bed = EmulatorBed::new().await;
     for (id, etag) in [("quoted", "\"\""), ("bare", "")] {
         for path in [format!("/devices/{id}"), format!("/devices/{id}/modules/m")] {
             let create = || bed.call("PUT", HUB_A, &path, device(id).with_header("if-match", etag));
@@ -232,7 +232,7 @@ async fn empty_if_match_creates_an_identity() {
 
 #[tokio::test]
 async fn first_change_raises_the_desired_version() {
-    let bed = TestBed::new().await;
+    let bed = EmulatorBed::new().await;
     bed.call("PUT", HUB_A, "/devices/d", device("d")).await.expect(200);
     let twin = bed.call("GET", HUB_A, "/twins/d", request()).await.expect(200).body;
     assert_eq!(twin["properties"]["desired"]["$version"], 1);
@@ -244,7 +244,7 @@ async fn first_change_raises_the_desired_version() {
 
 #[tokio::test]
 async fn query_reads_names_in_double_brackets() {
-    let bed = TestBed::with_config(|config| config.hubs[0].query_lag_ms = 0).await;
+    let bed = EmulatorBed::with_config(|config| config.hubs[0].query_lag_ms = 0).await;
     let tags = json!({ "group": "a", "it's,(x)": { "from": 1 } });
     let items = json!([{ "id": "d", "tags": tags }, { "id": "other" }]);
     bed.call("POST", HUB_A, "/devices", request().body(items)).await.expect(200);

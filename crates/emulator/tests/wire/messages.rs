@@ -10,31 +10,31 @@ use futures_util::future::join_all;
 use serde_json::{Value, json};
 use tokio::net::TcpStream;
 
-use crate::support::{DPS, HUB_A, HUB_B, START, TestBed, key, owner_token, request, sas};
+use crate::support::{DPS, HUB_A, HUB_B, START, EmulatorBed, key, owner_token, request, sas};
 
 const DEVICE: &str = "dev-000000";
 const DEVICE_PATH: &str = "/devices/dev-000000";
 const FEEDBACK: &str = "/messages/serviceBound/feedback";
 const TIMEOUT: Duration = Duration::from_secs(30);
 
-async fn start(change: impl FnOnce(&mut Config)) -> (TestBed, Client) {
-    let bed = TestBed::with_config(change).await;
+async fn start(change: impl FnOnce(&mut Config)) -> (EmulatorBed, Client) {
+    let bed = EmulatorBed::with_config(change).await;
     run(&bed, json!({"command": "seed", "dps": DPS, "hub": HUB_A, "prefix": "dev-", "count": 1})).await;
     let client = connect(&bed, &owner_token(HUB_A)).await.unwrap();
     (bed, client)
 }
 
-async fn run(bed: &TestBed, command: Value) -> Value {
+async fn run(bed: &EmulatorBed, command: Value) -> Value {
     bed.command(serde_json::from_value(command).unwrap()).await
 }
 
-async fn connect(bed: &TestBed, token: &str) -> Result<Client, ClientError> {
+async fn connect(bed: &EmulatorBed, token: &str) -> Result<Client, ClientError> {
     let stream = TcpStream::connect(bed.running.http_address().unwrap()).await.unwrap();
     stream.set_nodelay(true).unwrap();
     Client::connect(stream, HUB_A, token).await
 }
 
-async fn connect_device(bed: &TestBed) {
+async fn connect_device(bed: &EmulatorBed) {
     bed.command(Command::Connect { hub: HUB_A.into(), device: DEVICE.into() }).await;
 }
 
@@ -53,17 +53,17 @@ async fn rejection(client: &Client, message: Message) -> Condition {
     }
 }
 
-fn ids(bed: &TestBed, event: MessageEvent) -> Vec<String> {
+fn ids(bed: &EmulatorBed, event: MessageEvent) -> Vec<String> {
     let records = bed.running.messages().into_iter().filter(|record| record.event == event);
     records.map(|record| record.message_id.unwrap()).collect()
 }
 
-async fn queue_length(bed: &TestBed, hub: &str) -> Value {
+async fn queue_length(bed: &EmulatorBed, hub: &str) -> Value {
     bed.call("GET", hub, DEVICE_PATH, request()).await.expect(200).body["cloudToDeviceMessageCount"].take()
 }
 
 /// Returns the lock's path, and the message ID and status of each record.
-async fn receive_feedback(bed: &TestBed) -> (String, Value) {
+async fn receive_feedback(bed: &EmulatorBed) -> (String, Value) {
     let response = bed.call("GET", HUB_A, FEEDBACK, request()).await.expect(200);
     let records = response.body.as_array().unwrap().iter();
     let statuses = records.map(|record| json!([record["originalMessageId"], record["statusCode"]]));
@@ -243,7 +243,7 @@ async fn state_files_keep_queues_and_feedback() {
     let fixtures = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/formats/emulator");
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("state");
-    let restart = || TestBed::with_config(|config| config.state_file = Some(file.clone()));
+    let restart = || EmulatorBed::with_config(|config| config.state_file = Some(file.clone()));
     std::fs::copy(fixtures.join("identities.jsonl"), &file).unwrap();
     assert_eq!(queue_length(&restart().await, HUB_A).await, 0);
 
@@ -258,7 +258,7 @@ async fn state_files_keep_queues_and_feedback() {
 
 #[tokio::test]
 async fn message_for_copy_survives_first_registration() {
-    let bed = TestBed::new().await;
+    let bed = EmulatorBed::new().await;
     bed.call("PUT", HUB_A, DEVICE_PATH, request().body(json!({}))).await.expect(200);
     send(&connect(&bed, &owner_token(HUB_A)).await.unwrap(), "m-1").await;
     bed.enroll(DEVICE, json!({ "iotHubs": [HUB_A] })).await;

@@ -7,7 +7,7 @@ use crate::support::*;
 #[tokio::test]
 async fn switches_set_the_cost_of_bulk_calls_and_registrations() {
     for (bulk, registrations, remaining) in [(false, false, 17), (true, false, 8), (false, true, 16)] {
-        let bed = TestBed::with_config(|config| {
+        let bed = EmulatorBed::with_config(|config| {
             // 20 operations per minute, of which `enroll` uses two.
             config.throttle.factor = 0.02;
             config.switches.bulk_counts_each_enrollment = bulk;

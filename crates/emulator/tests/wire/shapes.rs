@@ -100,7 +100,7 @@ fn comparison_detects_differences() {
 
 #[tokio::test]
 async fn dps_service_bodies_match_azure() {
-    let bed = TestBed::new().await;
+    let bed = EmulatorBed::new().await;
     bed.enroll("dev1", json!({ "iotHubs": [HUB_A] })).await;
     let enrollment = bed.call("GET", DPS, "/enrollments/dev1", request()).await.body;
     assert_shape("dps_unregistered_state", &enrollment["registrationState"]);
@@ -137,7 +137,7 @@ async fn dps_service_bodies_match_azure() {
 
 #[tokio::test]
 async fn device_api_bodies_match_azure() {
-    let bed = TestBed::new().await;
+    let bed = EmulatorBed::new().await;
     bed.enroll("dev1", json!({})).await;
     let accepted = bed.device("PUT", "dev1", "/register", &key(), json!({})).await.body;
     assert_shape("device_registering", &accepted);
@@ -181,7 +181,7 @@ async fn device_api_bodies_match_azure() {
 
 #[tokio::test]
 async fn hub_bodies_match_azure() {
-    let bed = TestBed::new().await;
+    let bed = EmulatorBed::new().await;
     let call = |method: &'static str, path: &'static str, request: TestRequest| {
         bed.call(method, HUB_A, path, request)
     };
@@ -226,7 +226,7 @@ async fn hub_bodies_match_azure() {
 
 #[tokio::test]
 async fn arm_bodies_match_azure() {
-    let bed = TestBed::new().await;
+    let bed = EmulatorBed::new().await;
     let profile =
         "/subscriptions/s-1/resourceGroups/g-1/providers/Microsoft.Network/trafficManagerProfiles/fleet";
     assert_shape(

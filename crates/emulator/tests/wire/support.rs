@@ -93,7 +93,7 @@ impl TestResponse {
 }
 
 /// A running emulator and its clock.
-pub struct TestBed {
+pub struct EmulatorBed {
     pub running: RunningEmulator,
     pub clock: Arc<SteppedClock>,
 }
@@ -136,7 +136,7 @@ pub fn owner_token(host: &str) -> String {
     sas(host, &STANDARD.decode(KEY).unwrap(), Some(policy), START.unix_seconds() + 10_000_000)
 }
 
-impl TestBed {
+impl EmulatorBed {
     pub async fn new() -> Self {
         Self::from_toml(CONFIG).await
     }

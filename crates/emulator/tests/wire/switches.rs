@@ -8,8 +8,8 @@ use serde_json::{Value, json};
 
 use crate::support::*;
 
-async fn with_switches(change: impl FnOnce(&mut Switches)) -> TestBed {
-    TestBed::with_config(|config| change(&mut config.switches)).await
+async fn with_switches(change: impl FnOnce(&mut Switches)) -> EmulatorBed {
+    EmulatorBed::with_config(|config| change(&mut config.switches)).await
 }
 
 fn enrollment(id: &str) -> Value {
@@ -150,7 +150,7 @@ async fn invalid_reprovision_policy_can_mean_never() {
 
 #[tokio::test]
 async fn service_api_can_send_retry_after() {
-    let bed = TestBed::with_config(|config| config.throttle.service_retry_after = true).await;
+    let bed = EmulatorBed::with_config(|config| config.throttle.service_retry_after = true).await;
     bed.command(Command::Throttle { enabled: true, factor: 0.001 }).await;
     bed.call("GET", DPS, "/enrollments/x", request()).await.expect(404);
     let rejected = bed.call("GET", DPS, "/enrollments/x", request()).await.expect(429);

@@ -9,7 +9,7 @@ const PROFILE: &str =
 
 #[tokio::test]
 async fn endpoints_are_disabled_reweighted_and_replaced() {
-    let bed = TestBed::new().await;
+    let bed = EmulatorBed::new().await;
     let endpoint = |name: &str| format!("{PROFILE}/ExternalEndpoints/{name}");
     let off = request().body(json!({ "properties": { "endpointStatus": "Disabled" } }));
     let response = bed.call("PATCH", ARM, &endpoint("a"), off).await.expect(200).body;
@@ -41,7 +41,7 @@ async fn endpoints_are_disabled_reweighted_and_replaced() {
 
 #[tokio::test]
 async fn arm_requires_bearer_token_and_api_version() {
-    let bed = TestBed::new().await;
+    let bed = EmulatorBed::new().await;
     let target = format!("{PROFILE}?api-version=2022-04-01");
     bed.send("GET", ARM, &target, request()).await.expect(401);
     let with = |token: &str| request().with_header("authorization", format!("Bearer {token}"));

@@ -8,12 +8,12 @@ const SIGNATURE: &str = "SharedAccessSignature sr=localhost:8443&sig=S8xWU4Bh81c
                     &skn=service&se=1767225600";
 const EXPIRY: Duration = Duration::from_secs(1_767_225_600);
 
-struct Fixture {
+struct PolicyBed {
     policies: Authorizer,
     folder: tempfile::TempDir,
 }
 
-fn fixture(hosts: &[&str]) -> Fixture {
+fn fixture(hosts: &[&str]) -> PolicyBed {
     let folder = tempfile::tempdir().unwrap();
     let policy = |name: &str, permissions: &[Permission]| {
         let file = folder.path().join(name);
@@ -30,10 +30,10 @@ fn fixture(hosts: &[&str]) -> Fixture {
         policy("registryRead", &[Permission::RegistryRead]),
     ];
     let hosts = hosts.iter().map(|host| HostName::new(host).unwrap()).collect();
-    Fixture { policies: Authorizer::new(hosts, &configs, None).unwrap(), folder }
+    PolicyBed { policies: Authorizer::new(hosts, &configs, None).unwrap(), folder }
 }
 
-impl Fixture {
+impl PolicyBed {
     fn check(
         &self,
         header: &str,

@@ -6,7 +6,7 @@ mod bed;
 mod final_check;
 mod record;
 
-use bed::TestBed;
+use bed::VerifierBed;
 use berth_core::reconcile::{Drift, DriftClass, DriftSide, VerifyTrigger};
 use berth_core::{Assign, Command, DeviceId, Epoch, EvidenceSource, Origin, Precondition, Remove, Status};
 
@@ -48,7 +48,7 @@ fn has_no_findings(verifier: &Verifier, device: &DeviceId, epoch: Epoch) -> bool
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn change_before_commit_is_stale_and_not_drift() {
-    let bed = TestBed::start().await;
+    let bed = VerifierBed::start().await;
     let verifier = bed.reconciler.leader().unwrap().verifier.clone();
     // The device moves before the commit.
     let (moved, old_epoch) = (DeviceId::parse("d-0").unwrap(), bed.assign("d-0", 0).await);
@@ -79,7 +79,7 @@ async fn change_before_commit_is_stale_and_not_drift() {
 /// The test bed has no credential, so a query of DPS would fail.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn flight_that_starts_after_a_repair_does_not_query_dps() {
-    let bed = TestBed::start().await;
+    let bed = VerifierBed::start().await;
     let verifier = bed.reconciler.leader().unwrap().verifier.clone();
     let (device, epoch) = (DeviceId::parse("d-0").unwrap(), bed.assign("d-0", 0).await);
     let PendingRepair { query, assign } = pending_repair(&verifier, &device, epoch);
@@ -93,7 +93,7 @@ async fn flight_that_starts_after_a_repair_does_not_query_dps() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn migration_poll_ignores_cached_location() {
-    let bed = TestBed::start().await;
+    let bed = VerifierBed::start().await;
     let verifier = bed.reconciler.leader().unwrap().verifier.clone();
     let (device, epoch) = (DeviceId::parse("d-0").unwrap(), bed.assign("d-0", 0).await);
     let is_cached = |purpose, finding: Finding| {
@@ -111,7 +111,7 @@ async fn migration_poll_ignores_cached_location() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn entry_that_a_full_list_has_dropped_needs_no_new_verification() {
-    let bed = TestBed::start().await;
+    let bed = VerifierBed::start().await;
     let verifier = bed.reconciler.leader().unwrap().verifier.clone();
     let drifts = &verifier.term.drifts;
     let orphan =

@@ -30,14 +30,14 @@ fn expecting(newest: u64) -> OpenOptions {
     OpenOptions { expected: Some(newest), ..options() }
 }
 
-struct TestNode {
+struct DiskBed {
     dir: Arc<DataDir>,
     pages: Pages<Vec<u8>>,
     checkpointer: Checkpointer,
     model: Model,
 }
 
-impl TestNode {
+impl DiskBed {
     fn new(temp_dir: &TempDir) -> Self {
         let dir = Arc::new(DataDir::lock(temp_dir.path()).unwrap());
         let opened = open(&dir, &options()).unwrap();

@@ -6,7 +6,7 @@ use futures_util::future::TryJoinAll;
 
 use super::*;
 use crate::gateway::settings;
-use crate::test_bed::{DPS, TestBed, emulator};
+use crate::test_bed::{DPS, AzureBed, emulator};
 
 const DEVICES: u32 = 20;
 const A: &str = HUBS[0];
@@ -30,13 +30,13 @@ impl NumberedSender {
     }
 }
 
-async fn wait_for_migration(bed: &TestBed, name: &str, is_reached: impl Fn(&v1::Migration) -> bool) {
+async fn wait_for_migration(bed: &AzureBed, name: &str, is_reached: impl Fn(&v1::Migration) -> bool) {
     let request = v1::GetMigrationRequest { name: name.to_owned(), ..Default::default() };
     let get = async || bed.client.migration(request.clone()).await.unwrap().migration.unwrap();
     wait_until("the migration advances", async || is_reached(&get().await)).await;
 }
 
-async fn start_migration(bed: &TestBed, mode: v1::MigrationMode, from: &str, to: &str) -> String {
+async fn start_migration(bed: &AzureBed, mode: v1::MigrationMode, from: &str, to: &str) -> String {
     let selector = v1::DeviceSelector { hub: from.to_owned(), ..Default::default() };
     let spec = v1::MigrationSpec {
         mode: mode.into(),
@@ -50,7 +50,7 @@ async fn start_migration(bed: &TestBed, mode: v1::MigrationMode, from: &str, to:
 }
 
 /// Registers every device at `hub`, which deletes its identity at the other hub.
-async fn register_all(bed: &TestBed, hub: &str) {
+async fn register_all(bed: &AzureBed, hub: &str) {
     for registration_id in ids("d-", DEVICES) {
         bed.run(Command::Place { dps: DPS.to_owned(), registration_id, hub: hub.to_owned() }).await;
     }
@@ -58,7 +58,7 @@ async fn register_all(bed: &TestBed, hub: &str) {
 
 /// Sends after the mappings have flipped to `hub`, while the identities are still at the other hub. A stale
 /// mapping would queue these messages there.
-async fn send_before_arrival(bed: &TestBed, sender: &mut NumberedSender, hub: &'static [&'static str; 1]) {
+async fn send_before_arrival(bed: &AzureBed, sender: &mut NumberedSender, hub: &'static [&'static str; 1]) {
     wait_until("the mappings flip", async || bed.mapping("d-000000").await.hub == hub[0]).await;
     let not_found = || bed.azure.calls().get(&(SEND, 404)).copied();
     let before = not_found();
@@ -70,7 +70,7 @@ async fn send_before_arrival(bed: &TestBed, sender: &mut NumberedSender, hub: &'
 
 #[tokio::test(flavor = "multi_thread")]
 async fn thousand_sends_follow_handover_cut_over_and_rollback() {
-    let bed = TestBed::real_time(emulator(), 100).await;
+    let bed = AzureBed::real_time(emulator(), 100).await;
     bed.run(Command::Throttle { enabled: false, factor: 1.0 }).await;
     // The latency keeps messages in flight during each change.
     bed.run(Command::Latency { operation: SEND.to_owned(), ms: 10 }).await;

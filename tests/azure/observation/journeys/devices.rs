@@ -6,7 +6,7 @@ use berth_azure::{DeviceKey, IfMatch, Secret, SharedKey};
 use berth_emulator::{Assignment, Command};
 
 use super::{A, B};
-use crate::test_bed::{SCOPE, TestBed, device, realistic_emulator};
+use crate::test_bed::{SCOPE, AzureBed, device, realistic_emulator};
 use crate::{KEY, OTHER_KEY};
 
 /// With these quotas, no budget decides a line.
@@ -63,7 +63,7 @@ const DEVICES: [Device; 11] = [
 
 pub struct Journey {
     pub name: &'static str,
-    pub bed: TestBed,
+    pub bed: AzureBed,
     pub devices: [Device; 11],
     pub is_source_lost: bool,
     pub lines: String,
@@ -72,7 +72,7 @@ pub struct Journey {
 impl Journey {
     /// Starts with all devices on the first hub, and an empty directory.
     pub async fn start(name: &'static str) -> Self {
-        let bed = TestBed::real_time(realistic_emulator().without_quotas(), QUOTA_FACTOR).await;
+        let bed = AzureBed::real_time(realistic_emulator().without_quotas(), QUOTA_FACTOR).await;
         let mut journey = Self { name, bed, devices: DEVICES, is_source_lost: false, lines: String::new() };
         journey.bed.create_group().await;
         for device in DEVICES {

@@ -4,24 +4,24 @@ use super::*;
 use crate::test_bed::ids;
 
 /// Imports devices on the first hub, with a label and without a scope.
-async fn import(bed: &TestBed, count: u32) {
+async fn import(bed: &AzureBed, count: u32) {
     let rows = Vec::from_iter(ids("d-", count).map(|id| format!("{id},{},ring=1", HUBS[0])));
     let file = bed.dir.path().join("devices.csv");
     std::fs::write(&file, format!("device_id,hub,labels\n{}\n", rows.join("\n"))).unwrap();
     bed.berth(&format!("import {}", file.display())).await;
 }
 
-async fn imported(count: u32) -> TestBed {
+async fn imported(count: u32) -> AzureBed {
     let bed = individuals(count).await;
     import(&bed, count).await;
     bed
 }
 
-async fn sweep_scope(bed: &TestBed) -> (v1::Sweep, u64) {
+async fn sweep_scope(bed: &AzureBed) -> (v1::Sweep, u64) {
     sweep_with(bed, v1::StartSweepRequest { scope: SCOPE.to_owned(), ..Default::default() }).await
 }
 
-async fn delete_first_registration(bed: &TestBed) {
+async fn delete_first_registration(bed: &AzureBed) {
     bed.dps.delete_registration(&RegistrationId::new(FIRST_ID).unwrap(), &IfMatch::Any).await.unwrap();
 }
 

@@ -8,7 +8,7 @@ use berth_proto::v1::consistency::Level;
 use prost::Message;
 use rand::seq::IndexedRandom;
 
-use super::world::{self, REGIONS, World};
+use super::world::{self, REGIONS, RegionWorld};
 use crate::server::Server;
 use crate::service::Service;
 use crate::{agent, gateway, load};
@@ -62,13 +62,13 @@ pub struct App {
 
 impl App {
     /// The cache is full, so each call goes directly to the hub.
-    pub fn with_cache(world: &World, region: usize) -> Self {
+    pub fn with_cache(world: &RegionWorld, region: usize) -> Self {
         let entries = world::devices(region).into_iter().map(|id| (id, world::hub(region).to_owned()));
         Self::new(world, region, Finder::Cache(entries.collect()))
     }
 
     /// Every route gets only the address of the region's node.
-    pub async fn start(world: &World, region: usize, route: Route, first_step: FirstStep) -> Self {
+    pub async fn start(world: &RegionWorld, region: usize, route: Route, first_step: FirstStep) -> Self {
         let endpoint = world.endpoint(region);
         let finder = match route {
             Route::Follow => Finder::Follow { channel: load::channels(endpoint).await.remove(0), first_step },
@@ -88,7 +88,7 @@ impl App {
         Self::new(world, region, finder)
     }
 
-    fn new(world: &World, region: usize, finder: Finder) -> Self {
+    fn new(world: &RegionWorld, region: usize, finder: Finder) -> Self {
         let hub = world::hub(region);
         let azure = Service::new(&world.emulator().to_string(), &gateway::signature(hub));
         Self { finder, hub, azure, devices: world::devices(region) }

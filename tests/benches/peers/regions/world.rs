@@ -15,7 +15,7 @@ pub const REGIONS: [&str; 3] = ["A", "B", "C"];
 const LINKS: [(usize, usize, u64); 3] = [(0, 1, 80), (0, 2, 150), (1, 2, 220)];
 const DEVICES: u64 = 20 * fleet::HUBS;
 
-pub struct World {
+pub struct RegionWorld {
     pub binary: String,
     pub dir: TempDir,
     azure: Azure,
@@ -34,7 +34,7 @@ pub fn devices(region: usize) -> Vec<String> {
     (0..DEVICES).filter(|device| fleet::hub(*device) == hub(region)).map(azure::device).collect()
 }
 
-impl World {
+impl RegionWorld {
     pub async fn start(binary: &str) -> Self {
         let hubs = Vec::from_iter((0..REGIONS.len()).map(|region| hub(region).to_owned()));
         let azure = Azure::start(&hubs, DEVICES).await;

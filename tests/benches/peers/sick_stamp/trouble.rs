@@ -6,7 +6,7 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio::task::JoinSet;
 
-use super::world::{PRESENT, SICK, World, device};
+use super::world::{PRESENT, SICK, StampWorld, device};
 use crate::moves::dev::Counts;
 use crate::moves::gateway::{Outcome, TWIN_READ};
 
@@ -39,7 +39,7 @@ impl Trouble {
     }
 
     /// Keeps the trouble up until `stop` ends. Panics unless it has shown its effect.
-    pub async fn cause(self, world: &Arc<World>, mut stop: oneshot::Receiver<()>) {
+    pub async fn cause(self, world: &Arc<StampWorld>, mut stop: oneshot::Receiver<()>) {
         match self {
             Self::Hang => world.relay.hang(),
             Self::Throttle => world.throttle(SICK[0], "hub", u32::MAX).await,
@@ -75,7 +75,7 @@ impl Trouble {
     }
 
     /// An app that uses `Follow` calls the hubs itself, so Berth learns only of its missing devices.
-    async fn call(self, world: Arc<World>, number: usize) -> Outcome {
+    async fn call(self, world: Arc<StampWorld>, number: usize) -> Outcome {
         let hub = SICK[number % 2];
         let nth = number / 2;
         let (side, device) = match self {

@@ -27,7 +27,7 @@ const MAPPED: usize = 1_000;
 /// Azure has this many of them. The others are missing from their hub and from DPS.
 pub const PRESENT: usize = 100;
 
-pub struct World {
+pub struct StampWorld {
     /// `berth gateway`, and a loop on `Follow`.
     pub sides: [Gateway; 2],
     /// The nodes and the gateway reach the sick hubs through it.
@@ -43,7 +43,7 @@ pub fn device(hub: usize, nth: usize) -> usize {
     hub * MAPPED + nth
 }
 
-impl World {
+impl StampWorld {
     pub async fn start(binary: &str) -> Self {
         let azure = Azure::start_with(berth_tests::azure::emulator(&HUBS).bearer("app")).await;
         let emulator = azure.running().http_address().unwrap();

@@ -37,7 +37,7 @@ fn topology() -> Topology {
     model.topology
 }
 
-struct Fixture {
+struct ComparisonBed {
     topology: Topology,
     scope: Scope,
     other: Scope,
@@ -45,7 +45,7 @@ struct Fixture {
     other_hub: HubNo,
 }
 
-impl Fixture {
+impl ComparisonBed {
     fn new() -> Self {
         let topology = topology();
         let scope = |name: &str| topology.scope_named(&name.parse::<ScopeName>().unwrap()).unwrap().clone();
@@ -121,7 +121,7 @@ const HUBLESS: [ObservedRegistration; 5] = [
 
 #[test]
 fn disabled_enrollment_of_assigned_device_is_suspect() {
-    let fixture = Fixture::new();
+    let fixture = ComparisonBed::new();
     for status in STATUSES {
         let mapping = fixture.mapping(*status);
         let expected = (*status == Status::Assigned).then(|| Suspect::DisabledEnrollment(device("d")));
@@ -138,7 +138,7 @@ fn disabled_enrollment_of_assigned_device_is_suspect() {
 
 #[test]
 fn enrollment_with_registration_compares_as_registration() {
-    let fixture = Fixture::new();
+    let fixture = ComparisonBed::new();
     for state in HUBLESS.into_iter().chain([assigned(HUBS[0], "d"), assigned(HUBS[1], "d")]) {
         let row = EnrollmentRow { state: Some(state.clone()), ..row(true) };
         for mapping in STATUSES.iter().map(|status| Some(fixture.mapping(*status))).chain([None]) {
@@ -150,7 +150,7 @@ fn enrollment_with_registration_compares_as_registration() {
 
 #[test]
 fn unmapped_registration_is_suspect_if_assigned() {
-    let fixture = Fixture::new();
+    let fixture = ComparisonBed::new();
     for state in HUBLESS {
         assert_eq!(fixture.registered(&state, None), None, "{state:?}");
     }
@@ -167,7 +167,7 @@ fn unmapped_registration_is_suspect_if_assigned() {
 #[test]
 fn registration_that_differs_from_mapping_is_suspect() {
     use Status::{Assigned, Disabled, Enrolling, Failed, Unassigned};
-    let fixture = Fixture::new();
+    let fixture = ComparisonBed::new();
     // Each registration state, with the statuses that match it.
     let cases: [(ObservedRegistration, &[Status]); 8] = [
         (assigned(HUBS[0], "d"), &[Assigned, Disabled]),
@@ -202,7 +202,7 @@ fn registration_that_differs_from_mapping_is_suspect() {
 
 #[test]
 fn identity_with_other_hub_or_status_is_suspect() {
-    let fixture = Fixture::new();
+    let fixture = ComparisonBed::new();
     for identity in [ObservedIdentity::Enabled, ObservedIdentity::Disabled, ObservedIdentity::Marked] {
         let row = IdentityRow { device: device("d"), identity };
         let suspect = Suspect::Identity(fixture.hub, row.clone());
@@ -239,7 +239,7 @@ fn listed(entries: &[(SweepTarget, &[&str])]) -> ListedNames {
 
 #[test]
 fn device_is_expected_under_its_name_at_each_target() {
-    let fixture = Fixture::new();
+    let fixture = ComparisonBed::new();
     let (scope, hub) = (SweepTarget::Scope(fixture.scope.no), SweepTarget::Hub(fixture.hub));
     let names =
         |mapping: &Mapping, id: &str| expected_listings(&device(id), mapping).collect::<BTreeSet<_>>();
@@ -268,7 +268,7 @@ fn device_is_expected_under_its_name_at_each_target() {
 
 #[test]
 fn unlisted_device_is_suspect_only_if_expected() {
-    let fixture = Fixture::new();
+    let fixture = ComparisonBed::new();
     let (scope, hub) = (SweepTarget::Scope(fixture.scope.no), SweepTarget::Hub(fixture.hub));
     let both = listed(&[(scope, &["d"]), (hub, &["d"])]);
     let lacking = [
@@ -299,7 +299,7 @@ fn unlisted_device_is_suspect_only_if_expected() {
 
 #[test]
 fn placement_is_suspect_after_one_day() {
-    let fixture = Fixture::new();
+    let fixture = ComparisonBed::new();
     let placed = Mapping {
         origin: Origin::Placed,
         evidence: Evidence { source: EvidenceSource::Hook, at: Timestamp(NOW) },

@@ -34,13 +34,13 @@ struct NoAzure;
 
 impl Authority for NoAzure {}
 
-pub(super) struct TestBed {
+pub(super) struct VerifierBed {
     pub(super) reconciler: Reconciler,
     pub(super) dir: TempDir,
     check: FinalCheck,
 }
 
-impl TestBed {
+impl VerifierBed {
     /// Starts a leader with an empty directory.
     pub(super) async fn empty(clock: Arc<dyn Clock>) -> Self {
         // The record has about 20,000 writes, which would wait a minute for a disk.

@@ -30,7 +30,7 @@ proptest! {
     #[test]
     fn reopen_restores_exactly_the_last_checkpoint(steps in steps()) {
         let temp_dir = TempDir::new().unwrap();
-        let mut node = TestNode::new(&temp_dir);
+        let mut node = DiskBed::new(&temp_dir);
         // The rows, metadata and generation of the last checkpoint.
         let mut durable = (Model::new(), Vec::new(), 0_u64);
         for (number, step) in steps.into_iter().enumerate() {
@@ -52,7 +52,7 @@ proptest! {
                     prop_assert_eq!(&opened.meta, &durable.1);
                     prop_assert_eq!(opened.generation, durable.2);
                     prop_assert_eq!(&opened.source, if durable.2 == 0 { &GenerationSource::New } else { &GenerationSource::Newest });
-                    node = TestNode::from_opened(&dir, opened, durable.0.clone());
+                    node = DiskBed::from_opened(&dir, opened, durable.0.clone());
                     if durable.2 == 0 {
                         node.pages.set_hash_key(KEY, Vec::new()).unwrap();
                     }
@@ -66,11 +66,11 @@ proptest! {
                     let manifest = reader.manifest().encode();
                     drop(reader);
                     let staged = staging.finish(&manifest, row_hash).unwrap();
-                    let TestNode { dir, checkpointer, .. } = node;
+                    let DiskBed { dir, checkpointer, .. } = node;
                     let opened = staged.adopt(Some(checkpointer), None).unwrap();
                     durable.2 = opened.generation;
                     prop_assert_eq!(&opened.meta, &durable.1);
-                    node = TestNode::from_opened(&dir, opened, durable.0.clone());
+                    node = DiskBed::from_opened(&dir, opened, durable.0.clone());
                     // The install removed all older generations along with their directory.
                     let completed = node.checkpoint(&durable.1);
                     prop_assert_eq!(completed.previous, durable.2);
@@ -86,7 +86,7 @@ proptest! {
 #[test]
 fn checkpoint_writes_only_changed_pages() {
     let temp_dir = TempDir::new().unwrap();
-    let mut node = TestNode::new(&temp_dir);
+    let mut node = DiskBed::new(&temp_dir);
     node.put_devices(0..FEW_PAGES * 10, 1);
     let first = node.checkpoint(b"one");
     assert!(first.pages_written > 20, "{first:?}");
@@ -94,28 +94,28 @@ fn checkpoint_writes_only_changed_pages() {
     let second = node.checkpoint(b"two");
     assert_eq!((second.pages_written, second.previous), (1, first.generation));
     let (opened, dir, model) = node.reopen(&options());
-    let mut node = TestNode::from_opened(&dir, opened.unwrap(), model);
+    let mut node = DiskBed::from_opened(&dir, opened.unwrap(), model);
     assert_eq!(node.checkpoint(b"three").pages_written, 0);
 }
 
 #[test]
 fn pages_larger_than_a_sled_value_round_trip() {
     let temp_dir = TempDir::new().unwrap();
-    let mut node = TestNode::new(&temp_dir);
+    let mut node = DiskBed::new(&temp_dir);
     for number in 0..20_u8 {
         node.put(TableId::Objects, &[number], &[number; 4_096]);
     }
     node.checkpoint(b"");
     let (opened, dir, model) = node.reopen(&options());
-    TestNode::from_opened(&dir, opened.unwrap(), model);
+    DiskBed::from_opened(&dir, opened.unwrap(), model);
 }
 
 #[test]
 fn background_writer_completes_accepted_checkpoints() {
     let temp_dir = TempDir::new().unwrap();
-    let mut node = TestNode::new(&temp_dir);
+    let mut node = DiskBed::new(&temp_dir);
     node.put_devices(0..1_000, 1);
-    let TestNode { pages, checkpointer, dir, model } = node;
+    let DiskBed { pages, checkpointer, dir, model } = node;
     let writer = CheckpointWriter::start(checkpointer).unwrap();
     let accepted: Vec<_> = (0..50).filter_map(|n| writer.submit(Arc::clone(pages.root()), vec![n])).collect();
     assert!(!accepted.is_empty());
@@ -124,5 +124,5 @@ fn background_writer_completes_accepted_checkpoints() {
     let checkpointer = writer.stop().unwrap();
     assert_eq!(checkpointer.disk().stats().checkpoints, last.generation);
     drop((checkpointer, pages));
-    TestNode::from_opened(&dir, open(&dir, &expecting(last.generation)).unwrap(), model);
+    DiskBed::from_opened(&dir, open(&dir, &expecting(last.generation)).unwrap(), model);
 }

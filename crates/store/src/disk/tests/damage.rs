@@ -30,7 +30,7 @@ struct TwoGenerations {
 impl TwoGenerations {
     fn new() -> Self {
         let temp_dir = TempDir::new().unwrap();
-        let mut node = TestNode::new(&temp_dir);
+        let mut node = DiskBed::new(&temp_dir);
         node.put_devices(0..FEW_PAGES, 1);
         let first = node.checkpoint(b"first").generation;
         let first_model = node.model.clone();
@@ -45,7 +45,7 @@ impl TwoGenerations {
 
     /// Opens `temp_dir` and asserts that it holds one of the two generations. Returns `NoCheckpoint` if both were
     /// reported lost. A real node would then need a complete log.
-    fn open(&self, temp_dir: &Path) -> Result<(TestNode, GenerationSource), DiskError> {
+    fn open(&self, temp_dir: &Path) -> Result<(DiskBed, GenerationSource), DiskError> {
         let dir = Arc::new(DataDir::lock(temp_dir).unwrap());
         let opened = open(&dir, &self.options())?;
         let (source, meta) = (opened.source.clone(), opened.meta.clone());
@@ -62,7 +62,7 @@ impl TwoGenerations {
         };
         assert_eq!(opened.generation, *generation);
         assert_eq!(source == GenerationSource::Newest, meta == b"second", "{source:?}");
-        Ok((TestNode::from_opened(&dir, opened, model.clone()), source))
+        Ok((DiskBed::from_opened(&dir, opened, model.clone()), source))
     }
 }
 
@@ -113,7 +113,7 @@ fn bit_flip_or_truncation_never_yields_wrong_contents() {
                 node.put_devices(0..3, 9);
                 let newest = node.checkpoint(b"third");
                 let (opened, dir, model) = node.reopen(&expecting(newest.generation));
-                TestNode::from_opened(&dir, opened.unwrap_or_else(|e| panic!("{mutation}: {e}")), model);
+                DiskBed::from_opened(&dir, opened.unwrap_or_else(|e| panic!("{mutation}: {e}")), model);
             }
             Err(error) => {
                 assert!(error.is_damage() || matches!(error, DiskError::NoCheckpoint), "{mutation}: {error}");
@@ -160,7 +160,7 @@ fn damaged_newest_generation_falls_back_and_continues() {
         let (opened, dir, model) = node.reopen(&expecting(third.generation));
         let opened = opened.unwrap();
         assert_eq!((&opened.meta[..], &opened.source), (&b"third"[..], &GenerationSource::Newest));
-        TestNode::from_opened(&dir, opened, model);
+        DiskBed::from_opened(&dir, opened, model);
     }
 }
 
@@ -218,7 +218,7 @@ fn pages_of_incomplete_checkpoint_are_never_loaded() {
     let third = node.checkpoint(b"third").generation;
     assert_eq!(third, fixture.second.1 + 2, "the incomplete generation's number is skipped");
     let (opened, dir, model) = node.reopen(&expecting(third));
-    TestNode::from_opened(&dir, opened.unwrap(), model);
+    DiskBed::from_opened(&dir, opened.unwrap(), model);
 }
 
 #[test]
@@ -275,9 +275,9 @@ fn missing_current_or_missing_pages_is_damage() {
 #[test]
 fn interrupted_creation_opens_as_new() {
     let temp_dir = TempDir::new().unwrap();
-    drop(TestNode::new(&temp_dir));
+    drop(DiskBed::new(&temp_dir));
     fs::remove_file(temp_dir.path().join("CURRENT")).unwrap();
-    drop(TestNode::new(&temp_dir));
+    drop(DiskBed::new(&temp_dir));
     assert!(temp_dir.path().join("CURRENT").exists());
 }
 

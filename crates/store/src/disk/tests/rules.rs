@@ -22,7 +22,7 @@ use std::fs;
 #[test]
 fn r1_one_tree_holds_pages_and_manifest() {
     let temp_dir = TempDir::new().unwrap();
-    let mut node = TestNode::new(&temp_dir);
+    let mut node = DiskBed::new(&temp_dir);
     for table in TableId::ALL {
         node.put(table, b"a key", b"a value");
     }
@@ -69,7 +69,7 @@ fn r2_million_longest_ids_fit_4_kib_values() {
 #[test]
 fn r2_stored_values_are_sealed_and_at_most_4_kib() {
     let temp_dir = TempDir::new().unwrap();
-    let mut node = TestNode::new(&temp_dir);
+    let mut node = DiskBed::new(&temp_dir);
     node.change(
         (0..20_000).map(|n: u32| (TableId::Devices, format!("{n:0>128}").into_bytes(), Some(vec![1; 300]))),
     );
@@ -90,7 +90,7 @@ fn r2_stored_values_are_sealed_and_at_most_4_kib() {
 #[test]
 fn r3_generation_older_than_expected_is_reported() {
     let temp_dir = TempDir::new().unwrap();
-    let mut node = TestNode::new(&temp_dir);
+    let mut node = DiskBed::new(&temp_dir);
     node.put_devices(0..10, 1);
     assert_eq!(node.checkpoint(b"").generation, 1);
     let (opened, dir, model) = node.reopen(&expecting(2));
@@ -98,7 +98,7 @@ fn r3_generation_older_than_expected_is_reported() {
     assert!(
         matches!(&opened.source, GenerationSource::FellBack { reason } if reason.contains("generation 2 was lost"))
     );
-    let mut node = TestNode::from_opened(&dir, opened, model);
+    let mut node = DiskBed::from_opened(&dir, opened, model);
     assert_eq!(node.checkpoint(b"").generation, 3, "generation numbers are not reused");
     let (opened, ..) = node.reopen(&expecting(3));
     assert!(matches!(opened.unwrap().source, GenerationSource::Newest));
@@ -123,11 +123,11 @@ fn r3_machine_checks_pages_against_watermark() {
 #[test]
 fn r3_failed_sync_is_fatal_and_keeps_previous_generation() {
     let temp_dir = TempDir::new().unwrap();
-    let mut node = TestNode::new(&temp_dir);
+    let mut node = DiskBed::new(&temp_dir);
     node.put_devices(0..10, 1);
     node.checkpoint(b"before");
     let previous_model = node.model.clone();
-    let TestNode { dir, pages, checkpointer, .. } = node;
+    let DiskBed { dir, pages, checkpointer, .. } = node;
     drop(checkpointer);
     let opened = open(&dir, &options()).unwrap();
     let mut tree = Arc::into_inner(opened.checkpointer.into_tree()).unwrap();
@@ -140,7 +140,7 @@ fn r3_failed_sync_is_fatal_and_keeps_previous_generation() {
     drop(checkpointer);
     let opened = open(&dir, &expecting(1)).unwrap();
     assert_eq!(opened.meta, b"before");
-    TestNode::from_opened(&dir, opened, previous_model);
+    DiskBed::from_opened(&dir, opened, previous_model);
 }
 
 #[test]
@@ -155,27 +155,27 @@ fn copy_of_the_descriptor_does_not_keep_the_directory_locked() {
 #[test]
 fn r4_open_is_exclusive_and_removes_partial_files() {
     let temp_dir = TempDir::new().unwrap();
-    let mut node = TestNode::new(&temp_dir);
+    let mut node = DiskBed::new(&temp_dir);
     let second = DataDir::lock(temp_dir.path());
     assert!(
         matches!(&second, Err(DiskError::InUse { dir }) if dir.ends_with(temp_dir.path().file_name().unwrap()))
     );
     node.put_devices(0..10, 1);
     node.checkpoint(b"");
-    let TestNode { dir, checkpointer, pages, model } = node;
+    let DiskBed { dir, checkpointer, pages, model } = node;
     drop((checkpointer, pages));
     let partial = temp_dir.path().join("pages-1").join("snap.00000000000FFFFF.generating");
     fs::write(&partial, b"half of it").unwrap();
     fs::write(temp_dir.path().join("CURRENT.next"), b"half").unwrap();
     let opened = open(&dir, &expecting(1)).unwrap();
     assert!(!partial.exists() && !temp_dir.path().join("CURRENT.next").exists());
-    TestNode::from_opened(&dir, opened, model);
+    DiskBed::from_opened(&dir, opened, model);
 }
 
 #[test]
 fn r5_scrub_detects_damage_and_triggers_rewrite() {
     let temp_dir = TempDir::new().unwrap();
-    let mut node = TestNode::new(&temp_dir);
+    let mut node = DiskBed::new(&temp_dir);
     node.put_devices(0..5_000, 1);
     node.put(TableId::Objects, b"stamp", b"one");
     let generation = node.checkpoint(b"").generation;
@@ -197,7 +197,7 @@ fn r5_scrub_detects_damage_and_triggers_rewrite() {
 #[test]
 fn r7_missing_active_directory_loads_fallback() {
     let temp_dir = TempDir::new().unwrap();
-    let mut node = TestNode::new(&temp_dir);
+    let mut node = DiskBed::new(&temp_dir);
     node.checkpointer.force_in_place = false;
     node.put_devices(0..10, 1);
     node.checkpoint(b"");
@@ -208,7 +208,7 @@ fn r7_missing_active_directory_loads_fallback() {
     fs::remove_dir_all(temp_dir.path().join("pages-2")).unwrap();
     let opened = open(&dir, &expecting(2)).unwrap();
     assert!(matches!(&opened.source, GenerationSource::FellBack { reason } if reason.contains("is missing")));
-    let mut node = TestNode::from_opened(&dir, opened, fallback_model);
+    let mut node = DiskBed::from_opened(&dir, opened, fallback_model);
     let generation = node.checkpoint(b"").generation;
     assert_eq!(node.reopen(&expecting(generation)).0.unwrap().source, GenerationSource::Newest);
 }
@@ -232,7 +232,7 @@ fn r7_large_change_rewrites_and_keeps_fallback() {
     let (opened, dir, model) = node.reopen(&expecting(4));
     let opened = opened.unwrap();
     assert_eq!((&opened.meta[..], &opened.source), (&[4][..], &GenerationSource::Newest));
-    let node = TestNode::from_opened(&dir, opened, model);
+    let node = DiskBed::from_opened(&dir, opened, model);
     drop((node.pages, node.checkpointer));
 
     let newest = dir.pages_dirs().unwrap().pop().unwrap();
@@ -241,17 +241,17 @@ fn r7_large_change_rewrites_and_keeps_fallback() {
     assert!(matches!(opened.source, GenerationSource::FellBack { .. }), "{:?}", opened.source);
     assert_eq!(opened.meta, [3]);
     assert!(!newest.exists() && temp_dir.path().join("quarantine-1").exists());
-    let mut node = TestNode::from_opened(&dir, opened, previous_model);
+    let mut node = DiskBed::from_opened(&dir, opened, previous_model);
     let next = node.checkpoint(b"next");
     assert_eq!(next.previous, 3);
     assert!(next.generation > 4, "no generation is used twice");
     let (opened, dir, model) = node.reopen(&expecting(next.generation));
-    TestNode::from_opened(&dir, opened.unwrap(), model);
+    DiskBed::from_opened(&dir, opened.unwrap(), model);
 }
 
 /// Creates a node that applies the rewrite policy for large data sets, regardless of its size.
-fn rewriting_node(temp_dir: &TempDir) -> TestNode {
-    let mut node = TestNode::new(temp_dir);
+fn rewriting_node(temp_dir: &TempDir) -> DiskBed {
+    let mut node = DiskBed::new(temp_dir);
     (node.checkpointer.force_in_place, node.checkpointer.small_bytes) = (false, 0);
     node
 }
@@ -281,13 +281,13 @@ fn r7_power_failure_recovers_from_fallback() {
     }
     // Simulate a power failure while sled was relocating unchanged pages.
     let open_dir = node.checkpointer.disk().tree().dir().to_path_buf();
-    let TestNode { dir, pages, checkpointer, .. } = node;
+    let DiskBed { dir, pages, checkpointer, .. } = node;
     drop((pages, checkpointer));
     fs::write(open_dir.join("db"), b"torn").unwrap();
     let opened = open(&dir, &expecting(5)).unwrap();
     assert!(matches!(opened.source, GenerationSource::FellBack { .. }), "{:?}", opened.source);
     assert_eq!((opened.generation, &opened.meta[..]), (1, &b"one"[..]));
-    TestNode::from_opened(&dir, opened, first_model);
+    DiskBed::from_opened(&dir, opened, first_model);
 }
 
 #[test]
@@ -323,7 +323,7 @@ fn r7_rewrite_waits_for_snapshots_unless_urgent() {
     assert!(node.checkpoint(b"seven").rewritten, "small data is always rewritten");
     drop(disk);
     let (opened, dir, model) = node.reopen(&expecting(9));
-    TestNode::from_opened(&dir, opened.unwrap(), model);
+    DiskBed::from_opened(&dir, opened.unwrap(), model);
 }
 
 #[test]
@@ -334,13 +334,13 @@ fn r7_damaged_current_is_resolved_by_expected_generation() {
     node.checkpoint(b"one");
     node.put_devices(0..10, 2);
     assert_eq!(node.checkpoint(b"two").new_fallback, Some(1));
-    let TestNode { dir, pages, checkpointer, model } = node;
+    let DiskBed { dir, pages, checkpointer, model } = node;
     drop((pages, checkpointer));
     fs::write(temp_dir.path().join("CURRENT"), b"rubbish").unwrap();
     assert!(open(&dir, &options()).err().unwrap().is_damage(), "ambiguous without an expected generation");
     let opened = open(&dir, &expecting(2)).unwrap();
     assert_eq!((&opened.meta[..], &opened.source), (&b"two"[..], &GenerationSource::Newest));
-    TestNode::from_opened(&dir, opened, model);
+    DiskBed::from_opened(&dir, opened, model);
 }
 
 #[test]
@@ -380,7 +380,7 @@ fn r10_low_space_defers_checkpoint_or_writes_in_place() {
     node.put_devices(0..10, 3);
     assert!(node.checkpoint(b"three").rewritten);
     let (opened, dir, model) = node.reopen(&expecting(3));
-    TestNode::from_opened(&dir, opened.unwrap(), model);
+    DiskBed::from_opened(&dir, opened.unwrap(), model);
 }
 
 #[test]
@@ -403,11 +403,11 @@ fn r10_free_space_is_measured_and_ballast_is_released() {
 #[test]
 fn r8_lookups_work_after_page_store_is_deleted() {
     let temp_dir = TempDir::new().unwrap();
-    let mut node = TestNode::new(&temp_dir);
+    let mut node = DiskBed::new(&temp_dir);
     node.put_devices(0..FEW_PAGES * 10, 1);
     let generation = node.checkpoint(b"").generation;
     let (opened, dir, model) = node.reopen(&expecting(generation));
-    let TestNode { pages, checkpointer, model, .. } = TestNode::from_opened(&dir, opened.unwrap(), model);
+    let DiskBed { pages, checkpointer, model, .. } = DiskBed::from_opened(&dir, opened.unwrap(), model);
     drop(checkpointer);
     // Opening the tree proves that no other handle to it remains.
     drop(raw_tree(&pages_dir(&dir)));

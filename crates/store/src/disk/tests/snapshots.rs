@@ -18,10 +18,10 @@ fn copy_chunks(from: &DiskHandle, staging: &mut StagingDir) -> Vec<u8> {
 #[test]
 fn installed_snapshot_survives_restart() {
     let (source_temp, target_temp) = (TempDir::new().unwrap(), TempDir::new().unwrap());
-    let mut source = TestNode::new(&source_temp);
+    let mut source = DiskBed::new(&source_temp);
     source.put_devices(0..50_000, 1);
     source.checkpoint(b"applied 7");
-    let mut target = TestNode::new(&target_temp);
+    let mut target = DiskBed::new(&target_temp);
     target.put_devices(0..10, 9);
     let before = target.checkpoint(b"applied 2").generation;
     let disk = target.checkpointer.disk();
@@ -32,14 +32,14 @@ fn installed_snapshot_survives_restart() {
     assert!(staging.bytes_written() > SNAPSHOT_CHUNK_BYTES as u64, "more than one chunk");
     let staged = staging.finish(&manifest, row_hash).unwrap();
     assert_eq!(staged.manifest().meta, b"applied 7");
-    let TestNode { dir, mut pages, checkpointer, .. } = target;
+    let DiskBed { dir, mut pages, checkpointer, .. } = target;
     let opened = staged.adopt(Some(checkpointer), None).unwrap();
     let installed = opened.generation;
     assert!(installed > before);
     pages.adopt(opened.contents, opened.meta);
     assert_eq!(old_root.row_count(TableId::Devices), 10, "a held root is unchanged");
     assert_eq!(disk.stats().generation, installed, "existing handles follow the install");
-    let mut target = TestNode { dir, pages, checkpointer: opened.checkpointer, model: source.model.clone() };
+    let mut target = DiskBed { dir, pages, checkpointer: opened.checkpointer, model: source.model.clone() };
     target.assert_matches_model();
 
     target.put_devices([7], 3);
@@ -51,19 +51,19 @@ fn installed_snapshot_survives_restart() {
     );
     drop(disk);
     let (opened, dir, model) = target.reopen(&expecting(after.generation));
-    TestNode::from_opened(&dir, opened.unwrap(), model);
+    DiskBed::from_opened(&dir, opened.unwrap(), model);
 }
 
 #[test]
 fn reader_pins_its_generation_across_checkpoints() {
     let (source_temp, target_temp) = (TempDir::new().unwrap(), TempDir::new().unwrap());
-    let mut source = TestNode::new(&source_temp);
+    let mut source = DiskBed::new(&source_temp);
     source.put_devices(0..30_000, 1);
     source.checkpoint(b"then");
     let pinned_model = source.model.clone();
     let disk = source.checkpointer.disk();
     let mut reader = disk.snapshot(LONG_TIMEOUT).unwrap();
-    let target = TestNode::new(&target_temp);
+    let target = DiskBed::new(&target_temp);
     let mut staging = StagingDir::create(&target.dir, 0).unwrap();
     let mut round = 2;
     while let Some(chunk) = reader.next_chunk().unwrap() {
@@ -76,19 +76,19 @@ fn reader_pins_its_generation_across_checkpoints() {
     let staged = staging.finish(&reader.manifest().encode(), row_hash).unwrap();
     let opened = staged.adopt(Some(target.checkpointer), None).unwrap();
     assert_eq!(opened.meta, b"then");
-    TestNode::from_opened(&target.dir, opened, pinned_model);
+    DiskBed::from_opened(&target.dir, opened, pinned_model);
     drop(reader);
     assert_eq!(disk.stats().snapshots, 0);
     source.checkpoint(b"now");
     drop(disk);
     let (opened, dir, model) = source.reopen(&options());
-    TestNode::from_opened(&dir, opened.unwrap(), model);
+    DiskBed::from_opened(&dir, opened.unwrap(), model);
 }
 
 #[test]
 fn readers_are_bounded_in_number_and_time() {
     let temp_dir = TempDir::new().unwrap();
-    let mut node = TestNode::new(&temp_dir);
+    let mut node = DiskBed::new(&temp_dir);
     let disk = node.checkpointer.disk();
     assert!(matches!(disk.snapshot(LONG_TIMEOUT), Err(DiskError::NoCheckpoint)));
     node.put_devices(0..100, 1);
@@ -104,10 +104,10 @@ fn readers_are_bounded_in_number_and_time() {
 #[test]
 fn incomplete_or_corrupt_snapshot_is_rejected_and_removed() {
     let (source_temp, target_temp) = (TempDir::new().unwrap(), TempDir::new().unwrap());
-    let mut source = TestNode::new(&source_temp);
+    let mut source = DiskBed::new(&source_temp);
     source.put_devices(0..50_000, 1);
     source.checkpoint(b"");
-    let target = TestNode::new(&target_temp);
+    let target = DiskBed::new(&target_temp);
     let before = pages_dir(&target.dir);
     let mut reader = source.checkpointer.disk().snapshot(LONG_TIMEOUT).unwrap();
     let first = reader.next_chunk().unwrap().unwrap();
@@ -136,10 +136,10 @@ fn incomplete_or_corrupt_snapshot_is_rejected_and_removed() {
 #[test]
 fn interrupted_install_leaves_old_or_new_pages() {
     let (source_temp, target_temp) = (TempDir::new().unwrap(), TempDir::new().unwrap());
-    let mut source = TestNode::new(&source_temp);
+    let mut source = DiskBed::new(&source_temp);
     source.put_devices(0..5_000, 1);
     source.checkpoint(b"new");
-    let mut target = TestNode::new(&target_temp);
+    let mut target = DiskBed::new(&target_temp);
     target.put_devices(0..10, 9);
     target.checkpoint(b"old");
     let old = pages_dir(&target.dir);
@@ -161,7 +161,7 @@ fn interrupted_install_leaves_old_or_new_pages() {
         let opened = opened.unwrap();
         assert_eq!(opened.meta, b"old");
         assert_eq!(pages_dir(&dir), old, "the unfinished directory is removed");
-        target = TestNode::from_opened(&dir, opened, model);
+        target = DiskBed::from_opened(&dir, opened, model);
     }
 
     // Crash after the rename, before the old directory is removed.
@@ -177,7 +177,7 @@ fn interrupted_install_leaves_old_or_new_pages() {
     let opened = open(&target.dir, &expecting(new)).unwrap();
     assert_eq!(opened.meta, b"new");
     assert_ne!(pages_dir(&target.dir), old);
-    TestNode::from_opened(&target.dir, opened, source.model.clone());
+    DiskBed::from_opened(&target.dir, opened, source.model.clone());
 }
 
 pub(super) fn copy_dir(from: &Path, to: &Path) {

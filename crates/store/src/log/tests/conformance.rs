@@ -25,7 +25,7 @@ struct SnapshotSource {
     node: MachineHandle,
 }
 
-struct TestMachine {
+struct ConformanceMachine {
     machine: Machine,
     handle: MachineHandle,
 }
@@ -37,14 +37,14 @@ struct TestSnapshotBuilder {
 
 struct TestStoreBuilder;
 
-impl StoreBuilder<BerthConfig, LogStore, TestMachine, TempDir> for TestStoreBuilder {
-    async fn build(&self) -> Result<(TempDir, LogStore, TestMachine), StorageError<BerthConfig>> {
+impl StoreBuilder<BerthConfig, LogStore, ConformanceMachine, TempDir> for TestStoreBuilder {
+    async fn build(&self) -> Result<(TempDir, LogStore, ConformanceMachine), StorageError<BerthConfig>> {
         let temp_dir = tempfile::tempdir().unwrap();
         let dir = Arc::new(DataDir::lock(&temp_dir.path().join("data")).unwrap());
         let log = LogStore::open(&dir.path().join("log"), PurgeGate::open()).unwrap();
         let (machine, _) = Machine::open(&dir, &log, MachineOptions::default()).unwrap();
         let handle = machine.handle();
-        Ok((temp_dir, log, TestMachine { machine, handle }))
+        Ok((temp_dir, log, ConformanceMachine { machine, handle }))
     }
 }
 
@@ -55,7 +55,7 @@ fn log_and_machine_pass_conformance_suite() {
     runtime.block_on(Suite::test_all(TestStoreBuilder)).unwrap();
 }
 
-impl TestMachine {
+impl ConformanceMachine {
     fn wrap(&self, snapshot: Snapshot) -> TestSnapshot {
         attach_source(&self.handle, snapshot)
     }
@@ -72,7 +72,7 @@ impl TestMachine {
     }
 }
 
-impl RaftStateMachine<BerthConfig> for TestMachine {
+impl RaftStateMachine<BerthConfig> for ConformanceMachine {
     type SnapshotData = SnapshotSource;
     type SnapshotBuilder = TestSnapshotBuilder;
 

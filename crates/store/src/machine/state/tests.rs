@@ -11,14 +11,14 @@ use crate::log::PurgeGate;
 use crate::payload::{Genesis, RaiseLevel};
 use crate::raft::{Payload, Vote, log_id};
 
-struct TestNode {
+struct MachineBed {
     machine: Machine,
     log: LogStore,
     dir: Arc<DataDir>,
     _temp_dir: TempDir,
 }
 
-impl TestNode {
+impl MachineBed {
     fn new() -> Self {
         let temp_dir = TempDir::new().unwrap();
         let dir = Arc::new(DataDir::lock(temp_dir.path()).unwrap());
@@ -71,7 +71,7 @@ impl TestNode {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn first_checkpoint_yields_to_concurrent_install() {
-    let (mut target, mut source) = (TestNode::new(), TestNode::new());
+    let (mut target, mut source) = (MachineBed::new(), MachineBed::new());
     source.advance_to(9).await;
     source.checkpoint().await;
     target.advance_to(2).await;
@@ -86,7 +86,7 @@ async fn first_checkpoint_yields_to_concurrent_install() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn checkpoint_does_not_overwrite_watermark_of_install() {
-    let mut node = TestNode::new();
+    let mut node = MachineBed::new();
     node.advance_to(2).await;
     node.checkpoint().await;
     node.advance_to(4).await;
@@ -114,7 +114,7 @@ async fn checkpoint_does_not_overwrite_watermark_of_install() {
 /// A checkpoint that has waited for disk space can capture its root at any time.
 #[test]
 fn root_captured_during_install_is_superseded() {
-    let node = TestNode::new();
+    let node = MachineBed::new();
     let shared = &node.machine.shared;
     shared.begin_install();
     assert_ne!(CheckpointInput::capture(shared).installs_finished, shared.installs_started());
@@ -122,7 +122,7 @@ fn root_captured_during_install_is_superseded() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn rejected_snapshot_keeps_old_pages() {
-    let (mut target, mut source) = (TestNode::new(), TestNode::new());
+    let (mut target, mut source) = (MachineBed::new(), MachineBed::new());
     source.advance_to(9).await;
     source.checkpoint().await;
     target.advance_to(2).await;
@@ -138,8 +138,8 @@ async fn rejected_snapshot_keeps_old_pages() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn log_is_retained_back_to_fallback() {
-    let mut node = TestNode::new();
-    let purgeable = |node: &TestNode| node.log.gate().clamp(log_id(1, 1_000));
+    let mut node = MachineBed::new();
+    let purgeable = |node: &MachineBed| node.log.gate().clamp(log_id(1, 1_000));
     node.advance_to(10).await;
     node.checkpoint().await;
     assert_eq!(purgeable(&node), None);
@@ -162,7 +162,7 @@ async fn log_is_retained_back_to_fallback() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn checkpoint_waits_for_space_then_writes_newest_state() {
-    let mut node = TestNode::new();
+    let mut node = MachineBed::new();
     node.advance_to(3).await;
     *node.dir.free_bytes.lock() = Some(0);
     let mut builder = node.machine.get_snapshot_builder().await;
@@ -176,7 +176,7 @@ async fn checkpoint_waits_for_space_then_writes_newest_state() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn discarded_snapshot_leaves_no_files() {
-    let (target, mut source) = (TestNode::new(), TestNode::new());
+    let (target, mut source) = (MachineBed::new(), MachineBed::new());
     source.advance_to(9).await;
     source.checkpoint().await;
     let before = target.pages_dirs();
@@ -189,10 +189,10 @@ async fn discarded_snapshot_leaves_no_files() {
 /// A newer feature level can also change the stored formats.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn checkpoint_with_unsupported_level_is_not_damage() {
-    let mut node = TestNode::new();
+    let mut node = MachineBed::new();
     node.advance_to(3).await;
     node.checkpoint().await;
-    let TestNode { machine, log, dir, _temp_dir } = node;
+    let MachineBed { machine, log, dir, _temp_dir } = node;
     let (root, mut stored) = {
         let writer = machine.shared.writer.lock();
         let root = Arc::clone(writer.pages.root());
@@ -211,7 +211,7 @@ async fn checkpoint_with_unsupported_level_is_not_damage() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn unsupported_level_is_rejected_and_level_never_drops() {
-    let mut node = TestNode::new();
+    let mut node = MachineBed::new();
     let genesis = Genesis { stamp_ms: 1, cluster_id: uuid::Uuid::from_u128(7), hash_key: [1; 16] };
     let raise_to = |feature_level| Payload::raise_level(&RaiseLevel { stamp_ms: 2, feature_level });
     node.write(Payload::genesis(&genesis)).await.unwrap();

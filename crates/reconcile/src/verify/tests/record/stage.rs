@@ -22,14 +22,14 @@ use crate::leader::Leader;
 use crate::placements::Arrival;
 use crate::reconciler::Reconciler;
 use crate::verify::scopes::Candidate;
-use crate::verify::tests::bed::TestBed;
+use crate::verify::tests::bed::VerifierBed;
 
 const MINUTE: Duration = Duration::from_secs(60);
 /// The answer while the destination of a member lacks its twin.
 const AWAITS_TWIN: &str = "Enrolling, for 250ms";
 
 pub(super) struct Stage {
-    bed: TestBed,
+    bed: VerifierBed,
     clock: Arc<ManualClock>,
     azure: Arc<ScriptedAzure>,
 }
@@ -37,7 +37,7 @@ pub(super) struct Stage {
 impl Stage {
     pub(super) async fn start() -> Self {
         let clock = Arc::new(ManualClock::default());
-        let bed = TestBed::empty(clock.clone()).await;
+        let bed = VerifierBed::empty(clock.clone()).await;
         let azure = Arc::new(ScriptedAzure::new(bed.dir.path(), clock.clone()));
         Self { bed, clock, azure }
     }
