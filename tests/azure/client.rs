@@ -6,7 +6,7 @@ use berth_client::{
     Client, DpsAccess, LastKnownOptions, Options, ResolveError, Resolver, ResolverOptions, Source,
 };
 
-use crate::test_bed::{HUBS, SCOPE, AzureBed, emulator};
+use crate::test_bed::{AzureBed, HUBS, SCOPE, emulator};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn dps_fallback_stays_within_its_grant() {

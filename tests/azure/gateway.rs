@@ -32,7 +32,7 @@ use http::{HeaderMap, Method};
 
 use crate::KEY;
 use crate::scenarios::hub_reads::HubReads as _;
-use crate::test_bed::{DPS, HUBS, AzureBed, emulator, ids};
+use crate::test_bed::{AzureBed, DPS, HUBS, emulator, ids};
 
 /// The gateway's host name.
 const HOST: &str = "gateway.example";

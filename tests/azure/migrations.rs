@@ -35,7 +35,7 @@ use berth_tests::emulator::EmulatorBuilder;
 use berth_tests::process::eventually;
 use tonic::transport::Channel;
 
-use crate::test_bed::{DPS, HUBS, SCOPE, SILENT_DPS, AzureBed, emulator, fail, ids};
+use crate::test_bed::{AzureBed, DPS, HUBS, SCOPE, SILENT_DPS, emulator, fail, ids};
 
 const DEVICES: u32 = 60;
 

@@ -48,7 +48,7 @@ use berth_emulator::{Assignment, Clock, Command};
 use berth_proto::v1;
 use berth_tests::emulator::Devices;
 
-use crate::test_bed::{DPS, HUBS, SCOPE, AzureBed, device, fail, ids, realistic_emulator};
+use crate::test_bed::{AzureBed, DPS, HUBS, SCOPE, device, fail, ids, realistic_emulator};
 
 const A: &str = HUBS[0];
 const B: &str = HUBS[1];

@@ -14,7 +14,7 @@ use berth_client::v1::{DriftClass, SweepState};
 use berth_emulator::{Clock, Command};
 use berth_tests::emulator::Devices;
 
-use crate::test_bed::{DPS, HUBS, SCOPE, SWEEP_TIMEOUT, AzureBed, device, emulator, fail, ids};
+use crate::test_bed::{AzureBed, DPS, HUBS, SCOPE, SWEEP_TIMEOUT, device, emulator, fail, ids};
 
 /// Number of devices without drift. Set `BERTH_SWEEP_DEVICES=200000` to simulate a large hub.
 const DEVICES: u32 = 5_000;

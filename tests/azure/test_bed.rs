@@ -15,7 +15,7 @@ use berth_azure::id::{DeviceId, HostName};
 use berth_azure::{Credential, Endpoints, KeySource, Transport, dps, hub};
 use berth_client::v1::SweepState;
 use berth_client::{Client, v1};
-use berth_emulator::{Clock as _, Command, Config, Emulator, FailNext, RunningEmulator, SystemRandomness};
+use berth_emulator::{Clock as _, Command, FailNext, RunningEmulator};
 use berth_reconcile::AzureAuthority;
 use berth_server::config::{AzureConfig, AzureSettings, Settings};
 use berth_server::run::Dependencies;

@@ -18,7 +18,7 @@ use serde_json::{Value, json};
 use tonic::Code;
 
 use crate::migrations::MigrationTest;
-use crate::test_bed::{HUBS, AzureBed, emulator};
+use crate::test_bed::{AzureBed, HUBS, emulator};
 
 const DEVICES: usize = 8;
 const ROUTE: &str = "app.example";
@@ -66,9 +66,7 @@ impl TrafficTest {
     /// Starts with unscoped devices on the first hub, a route to their stamp `s`, and a target hub in stamp
     /// `t`.
     async fn start() -> Self {
-        let bed =
-            AzureBed::configured_in_real_time(emulator(), 1, |config| config.finishes_abandoned_calls = true)
-                .await;
+        let bed = AzureBed::real_time(emulator().late_writes(), 1).await;
         let stamp = |name: &str| v1::DesiredStamp { name: name.to_owned(), ..Default::default() };
         let moved =
             v1::DesiredHub { name: HUBS[2].to_owned(), stamp: Some("t".to_owned()), ..Default::default() };

@@ -7,7 +7,7 @@ use berth_azure::id::HostName;
 use berth_azure::{
     Client, Cloud, CredentialLoader, CredentialRef, Endpoints, System, Transport, hub, resources,
 };
-use berth_emulator::{Config, Emulator, RunningEmulator, SystemRandomness, WallClock};
+use berth_emulator::{RunningEmulator, WallClock};
 use berth_tests::emulator::EmulatorBuilder;
 use berth_tests::process::Cli;
 use serde_json::{Value, json};
@@ -97,8 +97,10 @@ impl DiscoveryBed {
 fn second_apply_keeps_what_an_operator_has_set() {
     let mut hubs = [("a", FIRST), ("b", FIRST), ("c", FIRST), ("far", SECOND)].map(|(n, s)| hub_in(n, s, n));
     (hubs[0]["tier"], hubs[1]["tier"], hubs[1]["units"]) = (json!("F1"), json!("B2"), json!(3));
-    let site =
-        DiscoveryBed::start(&hubs, &[dps("0ne1", &["a", "a.device", "far"]), dps("0ne2", &["a"]), dps("0ne3", &[])]);
+    let site = DiscoveryBed::start(
+        &hubs,
+        &[dps("0ne1", &["a", "a.device", "far"]), dps("0ne2", &["a"]), dps("0ne3", &[])],
+    );
     let (changes, warnings) = site.apply("--dps-credential env:DPS");
     assert!(changes == 9 && warnings.contains("0ne1 links far.azure-devices.net"), "{changes} {warnings}");
     assert_eq!(

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use berth_azure::id::{DeviceId, HostName};
 use berth_azure::{Client, Credential, Endpoints, KeySource, System, Transport, hub};
-use berth_emulator::{Config, Emulator, RunningEmulator, Secret, SystemRandomness, WallClock};
+use berth_emulator::{RunningEmulator, Secret, WallClock};
 use berth_tests::emulator::{Devices, EmulatorBuilder, KEY};
 use serde_json::Value;
 use tokio::runtime::Runtime;

@@ -8,7 +8,7 @@ mod random_edits;
 use berth_server::config::Settings;
 use serde_json::{Value, json};
 
-use super::{CANARY, CommandOutput, CommandBed};
+use super::{CANARY, CommandBed, CommandOutput};
 
 /// Writes a file as `>` does in Windows PowerShell.
 fn utf16_file(bed: &CommandBed, name: &str, text: &str) -> String {

@@ -4,7 +4,7 @@ use std::time::Instant;
 
 use serde_json::{Value, json};
 
-use super::{CommandOutput, OutputBuffer, TIMEOUT, CommandBed, berth_at};
+use super::{CommandBed, CommandOutput, OutputBuffer, TIMEOUT, berth_at};
 
 const MANUAL: &str = include_str!("../../docs/operations.md");
 const DEPLOY: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../deploy/");

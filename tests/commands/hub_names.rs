@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use super::{CommandOutput, CommandBed};
+use super::{CommandBed, CommandOutput};
 
 const EAST: &str = "east.azure-devices.net";
 const WEST: &str = "west.azure-devices.net";

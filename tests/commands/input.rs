@@ -5,7 +5,7 @@ use std::process::Command;
 use clap::error::ErrorKind;
 use serde_json::{Value, json};
 
-use super::{CANARY, CommandOutput, CommandBed};
+use super::{CANARY, CommandBed, CommandOutput};
 
 /// Runs a line in a shell whose `BERTH_ENDPOINTS` names no cluster. `$AT` is the node's address.
 fn shell(bed: &CommandBed, line: &str) -> CommandOutput {

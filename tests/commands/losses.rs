@@ -5,7 +5,7 @@ use std::os::unix::fs::PermissionsExt;
 
 use serde_json::{Value, json};
 
-use super::{CommandOutput, CommandBed};
+use super::{CommandBed, CommandOutput};
 
 /// Each command that sets labels, with the one that shows them.
 const SETTERS: [(&str, [&str; 3]); 2] =

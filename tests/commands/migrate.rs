@@ -5,7 +5,7 @@ use std::time::Instant;
 use berth_client::{Client, Options, v1};
 use serde_json::{Value, json};
 
-use super::{CommandOutput, TIMEOUT, CommandBed};
+use super::{CommandBed, CommandOutput, TIMEOUT};
 
 const CUT_OVER: [&str; 4] = ["migrate", "create", "--cut-over", "--to-hub"];
 

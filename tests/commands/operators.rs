@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 
 use super::migrate::bed_with_devices;
-use super::{CommandOutput, CommandBed};
+use super::{CommandBed, CommandOutput};
 
 fn split_args(line: &str) -> Vec<&str> {
     line.split(' ').collect()

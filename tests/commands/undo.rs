@@ -8,7 +8,7 @@ use berth_server::config::{Settings, StoreSettings};
 use serde_json::{Value, json};
 
 use super::migrate::bed_with_devices;
-use super::{CommandOutput, OutputBuffer, CommandBed};
+use super::{CommandBed, CommandOutput, OutputBuffer};
 
 /// Runs a command line, which a shell splits into words.
 fn run(bed: &CommandBed, line: &str) -> CommandOutput {

@@ -4,10 +4,9 @@ use std::fs::{self, File};
 use std::io::{Read, Write};
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::sync::Arc;
 
 use berth_amqp::{Address, Client, Message};
-use berth_emulator::{Config, Emulator, RunningEmulator, SystemRandomness, WallClock};
+use berth_emulator::{RunningEmulator, WallClock};
 use berth_tests::emulator::{EmulatorBuilder, KEY, policy};
 use berth_tests::process::{Cli, Cluster, ClusterOptions, WAIT_TIMEOUT, eventually};
 use serde_json::Value;

@@ -4,11 +4,9 @@ mod target;
 
 use std::collections::BTreeSet;
 use std::fs;
-use std::sync::Arc;
 
 use berth_emulator::{
-    AccessRight, Allocation, Clock, Command, Config, Emulator, RunningEmulator, SteppedClock,
-    SystemRandomness, WallClock,
+    AccessRight, Allocation, Clock, Command, Config, RunningEmulator, SteppedClock, WallClock,
 };
 use berth_tests::emulator::{EmulatorBuilder, KEY, links, policy};
 use berth_tests::process::{Cluster, ClusterOptions, eventually};

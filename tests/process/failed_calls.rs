@@ -165,7 +165,8 @@ async fn follow_names_the_problem_and_the_leader_logs_the_trace() {
     let report = json!({ "token": first["token"], "observed": "NOT_FOUND" });
     // A new leader has no budget for Azure at first.
     let is_named = |step: &Value| step["problem"].to_string().contains(DPS);
-    let step = eventually(|| async { Some(FailingCalls::post(&address, &path, &report)).filter(is_named) }).await;
+    let step =
+        eventually(|| async { Some(FailingCalls::post(&address, &path, &report)).filter(is_named) }).await;
     assert!(step.unwrap()["wait_ms"].is_u64());
     line_with(|| (0..3).map(|node| fleet.cluster.log(node)).collect(), TRACE_ID).await;
 }

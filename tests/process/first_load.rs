@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use berth_emulator::Command;
 use berth_proto::v1;
 use berth_proto::v1::reconcile_service_client::ReconcileServiceClient;
-use berth_tests::azure::{Azure, SCOPE, device, emulator};
+use berth_tests::azure::{Azure, device, emulator};
 use berth_tests::emulator::Devices;
 use berth_tests::process::{Cluster, ClusterOptions, WAIT_TIMEOUT};
 

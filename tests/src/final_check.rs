@@ -67,10 +67,16 @@ pub fn check_log(log: &str) {
 }
 
 fn assert_none(problems: &[String]) {
-    if let Ok(path) = std::env::var("FINAL_REPORT") { // TEMPORARY
+    if let Ok(path) = std::env::var("FINAL_REPORT") {
+        // TEMPORARY
         use std::io::Write; // TEMPORARY
         let mut file = std::fs::File::options().append(true).create(true).open(path).unwrap(); // TEMPORARY
-        for problem in problems { file.write_all(format!("{}\t{problem}\n", std::thread::current().name().unwrap_or("?")).as_bytes()).unwrap(); } // TEMPORARY
+        for problem in problems {
+            file.write_all(
+                format!("{}\t{problem}\n", std::thread::current().name().unwrap_or("?")).as_bytes(),
+            )
+            .unwrap();
+        } // TEMPORARY
         return; // TEMPORARY
     } // TEMPORARY
     assert!(problems.is_empty(), "fix these, or declare them with `expect_errors`:\n{}", problems.join("\n"));
@@ -78,7 +84,8 @@ fn assert_none(problems: &[String]) {
 
 fn collect_problems() {
     let errors = Targets::new().with_target("berth", tracing::Level::ERROR);
-    tracing::subscriber::set_global_default(tracing_subscriber::registry().with(ErrorLog).with(errors)).unwrap();
+    tracing::subscriber::set_global_default(tracing_subscriber::registry().with(ErrorLog).with(errors))
+        .unwrap();
     // Not every task is supervised, so the log can miss a panic.
     let print = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {

@@ -12,7 +12,7 @@ use tonic::Code;
 use tonic::transport::Channel;
 
 use super::cluster::TestCluster;
-use super::test_bed::{SCOPE, MockAzureBed, assigned, node_metric, reconcile_client};
+use super::test_bed::{MockAzureBed, SCOPE, assigned, node_metric, reconcile_client};
 use crate::{HUB_1, HUB_2, assignment};
 
 /// Time that a new leader waits before its first write.

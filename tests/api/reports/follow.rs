@@ -16,7 +16,7 @@ use tonic::transport::Channel;
 use tonic::{Code, Status};
 
 use super::cluster::TestCluster;
-use super::test_bed::{SCOPE, MockAzureBed, assigned, node_metric};
+use super::test_bed::{MockAzureBed, SCOPE, assigned, node_metric};
 use crate::{HUB_1, HUB_2, assignment};
 
 const ID: &str = "d-1";

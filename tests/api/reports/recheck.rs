@@ -13,7 +13,7 @@ use berth_proto::v1::{HubObservation, NegativeKind, ReportFinding};
 use berth_reconcile::AuthorityError;
 
 use super::read_through::{look_up, lookup_request};
-use super::test_bed::{SCOPE, MockAzureBed, assigned, negative_of, topology};
+use super::test_bed::{MockAzureBed, SCOPE, assigned, negative_of, topology};
 use crate::{HUB_1, HUB_2, apply, assignment};
 
 fn no_hub(response: Result<String, ApiError>) -> (NegativeKind, u64) {

@@ -13,7 +13,7 @@ use tonic::Code;
 use tonic::transport::Channel;
 
 use super::cluster::TestCluster;
-use super::test_bed::{SCOPE, MockAzureBed, assigned};
+use super::test_bed::{MockAzureBed, SCOPE, assigned};
 use crate::{HUB_1, HUB_2, HUB_3, assignment};
 
 struct SweepTest {

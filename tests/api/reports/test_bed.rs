@@ -1,10 +1,7 @@
 //! A test bed of one node with a DPS scope, a manual clock and a mock of Azure.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::Duration;
 
-use berth_consensus::raft::Clock;
 use berth_core::reconcile::ObservedRegistration;
 use berth_proto::error::ApiError;
 use berth_proto::v1;
@@ -16,8 +13,6 @@ use berth_server::run::{Dependencies, Node};
 use berth_tests::clock::ManualClock;
 use berth_tests::node::RunningNode;
 use berth_tests::process::eventually;
-use futures_util::future::BoxFuture;
-use tokio::time::Instant;
 use tonic::transport::Channel;
 
 use super::mock_authority::MockAuthority;

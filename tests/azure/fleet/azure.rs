@@ -11,7 +11,6 @@ use super::world::{Device, Fleet, attestation};
 use crate::test_bed::{DPS, HUBS, SECOND_DPS};
 
 pub fn configure(config: &mut Config, traits: &[Trait]) {
-    make_queries_realistic(config);
     if traits.contains(&Trait::SmallPages) {
         config.switches.query_page_max = 2;
     }

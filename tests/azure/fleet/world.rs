@@ -18,7 +18,9 @@ use super::answers::GatewayApp;
 use super::case::{DEVICES, HUB_COUNT, Kind, Trait};
 use super::checks::Invariant;
 use super::without_dps::PUMP;
-use crate::test_bed::{DPS, HOOK_SECRET, HUBS, SCOPE, SECOND_DPS, SECOND_SCOPE, AzureBed, device, emulator};
+use crate::test_bed::{
+    AzureBed, DPS, HOOK_SECRET, HUBS, SCOPE, SECOND_DPS, SECOND_SCOPE, device, realistic_emulator,
+};
 use crate::{KEY, OTHER_KEY};
 
 pub const ACTOR: &str = "operator";
@@ -134,8 +136,9 @@ impl Fleet {
 
     /// Like [`Self::start`], with changes to the emulator's configuration.
     pub async fn configured(traits: &[Trait], edit: impl FnOnce(&mut Config)) -> Self {
-        let emulator =
-            emulator().quota_factor(QUOTA_FACTOR).edit(|config| super::azure::configure(config, traits));
+        let emulator = realistic_emulator()
+            .quota_factor(QUOTA_FACTOR)
+            .edit(|config| super::azure::configure(config, traits));
         let bed = AzureBed::real_time(emulator.edit(edit), QUOTA_FACTOR).await;
         let mut fleet = Self {
             app: resolver(&bed),

@@ -13,7 +13,7 @@ use serde_json::json;
 
 use super::MigrationTest;
 use crate::gateway::service_api::call;
-use crate::test_bed::{HUBS, AzureBed, emulator, fail};
+use crate::test_bed::{AzureBed, HUBS, emulator, fail};
 
 const QUOTA_FACTOR: u32 = 100;
 /// Longer than any test, so that only an early end of the wait can release a device.
@@ -214,9 +214,7 @@ async fn failed_release_is_reported_until_it_succeeds() {
 async fn search_releases_disconnect_that_lands_late() {
     const LATENCY: Duration = Duration::from_secs(120);
     const PUT: &str = "hub.identity.put";
-    let bed =
-        AzureBed::configured_in_real_time(emulator(), 1, |config| config.finishes_abandoned_calls = true)
-            .await;
+    let bed = AzureBed::real_time(emulator().late_writes(), 1).await;
     let mut test = MigrationTest::new(bed);
     test.bed.seed_and_assign("sim-", HUBS[0], 1).await;
     let latency =

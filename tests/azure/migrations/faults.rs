@@ -6,7 +6,7 @@ use berth_client::v1;
 use berth_emulator::Command;
 
 use super::{DEVICES, MigrationTest};
-use crate::test_bed::{HUBS, AzureBed, emulator, fail};
+use crate::test_bed::{AzureBed, HUBS, emulator, fail};
 
 /// A fault count that no test exhausts.
 const ALWAYS: u32 = 1_000_000;

@@ -8,7 +8,7 @@ use berth_tests::process::eventually;
 use tokio::task::JoinSet;
 
 use super::MigrationTest;
-use crate::test_bed::{HUBS, AzureBed, emulator, ids};
+use crate::test_bed::{AzureBed, HUBS, emulator, ids};
 
 /// A flood takes the budget that the move leaves. At higher quotas, a busy machine slows the move enough to leave some.
 const QUOTA_FACTOR: u32 = 1;

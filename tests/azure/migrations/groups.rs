@@ -10,7 +10,7 @@ use berth_tests::process::eventually;
 use serde_json::json;
 
 use super::MigrationTest;
-use crate::test_bed::{DPS, HUBS, SCOPE, AzureBed, emulator};
+use crate::test_bed::{AzureBed, DPS, HUBS, emulator};
 
 const QUOTA_FACTOR: u32 = 100;
 const DEVICES: u32 = 12;

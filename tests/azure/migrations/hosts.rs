@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 
 use super::{DEVICES, MigrationTest};
 use crate::KEY;
-use crate::test_bed::{DPS, HOOK_SECRET, HUBS, SCOPE, AzureBed, emulator};
+use crate::test_bed::{AzureBed, DPS, HOOK_SECRET, HUBS, SCOPE, emulator};
 
 const A: &str = HUBS[0];
 const B: &str = HUBS[1];

@@ -9,7 +9,7 @@ use tempfile::NamedTempFile;
 use tokio::task::JoinHandle;
 
 use super::{DEVICES, MigrationTest};
-use crate::test_bed::{HUBS, AzureBed, device, emulator, fail};
+use crate::test_bed::{AzureBed, HUBS, device, emulator, fail};
 
 /// The real time that the node gets after each step of the clock.
 const TICK: Duration = Duration::from_millis(100);

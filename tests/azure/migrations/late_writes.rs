@@ -9,7 +9,7 @@ use berth_emulator::{Clock as _, Command};
 use berth_tests::process::eventually;
 
 use super::MigrationTest;
-use crate::test_bed::{DPS, HUBS, AzureBed, emulator, fail, ids};
+use crate::test_bed::{AzureBed, DPS, HUBS, emulator, fail, ids};
 
 const SLEEPERS: u32 = 3;
 const BULK: &str = "dps.enrollment.bulk";

@@ -8,7 +8,7 @@ use berth_emulator::Command;
 use berth_tests::emulator::Devices;
 
 use super::MigrationTest;
-use crate::test_bed::{HOOK_SECRET, HUBS, SCOPE, AzureBed, emulator, ids};
+use crate::test_bed::{AzureBed, HOOK_SECRET, HUBS, SCOPE, emulator, ids};
 
 const QUOTA_FACTOR: u32 = 100;
 

@@ -7,7 +7,7 @@ use berth_client::v1;
 use berth_tests::emulator::Devices;
 
 use super::MigrationTest;
-use crate::test_bed::{HUBS, AzureBed, emulator, fail, ids};
+use crate::test_bed::{AzureBed, HUBS, emulator, fail, ids};
 
 /// Starts a migration with the nudge in `ramp`, and waits until the simulated devices are on the target.
 async fn migrate_with_nudge(mode: v1::MigrationMode, ramp: v1::MigrationRamp) -> MigrationTest {

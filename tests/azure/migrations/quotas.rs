@@ -10,7 +10,7 @@ use berth_emulator::{Clock as _, Command, Config, Tier};
 use berth_tests::emulator::{Devices, EmulatorBuilder};
 
 use super::MigrationTest;
-use crate::test_bed::{DPS, HUBS, SCOPE, AzureBed, device, fail, ids, realistic_emulator};
+use crate::test_bed::{AzureBed, DPS, HUBS, SCOPE, device, fail, ids, realistic_emulator};
 
 pub(super) const DEVICES: u32 = 300;
 /// The longest delay between two attempts of a simulated device.

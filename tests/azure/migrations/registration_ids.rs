@@ -12,7 +12,7 @@ use serde_json::json;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use super::MigrationTest;
-use crate::test_bed::{DPS, HOOK_SECRET, HUBS, SCOPE, AzureBed, device, emulator, fail, ids};
+use crate::test_bed::{AzureBed, DPS, HOOK_SECRET, HUBS, SCOPE, device, emulator, fail, ids};
 
 /// Prefixes of device IDs and registration IDs: different, not a legal guess, swapped, and equal.
 const KINDS: [(&str, &str); 5] = [

@@ -7,7 +7,7 @@ use berth_emulator::{Behaviour, Command};
 use berth_tests::emulator::Devices;
 
 use super::MigrationTest;
-use crate::test_bed::{HUBS, AzureBed, emulator, fail};
+use crate::test_bed::{AzureBed, HUBS, emulator, fail};
 
 const DEVICE: &str = "sim-000000";
 /// Shorter than the interval between scheduled nudges, so that only a retry can meet it.

@@ -9,7 +9,7 @@ use berth_proto::v1::ReportFinding::{Changed, Negative, NotVerified};
 use berth_proto::v1::{self, MappingStatus, MigrationPhase, NegativeKind};
 
 use super::{A, B};
-use crate::test_bed::{DPS, AzureBed, device, ids};
+use crate::test_bed::{AzureBed, DPS, device, ids};
 
 const ID: &str = "unit-000000";
 

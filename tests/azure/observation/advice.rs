@@ -3,7 +3,7 @@
 use berth_emulator::{Behaviour, Command};
 
 use super::{A, B};
-use crate::test_bed::{SCOPE, AzureBed};
+use crate::test_bed::{AzureBed, SCOPE};
 
 #[tokio::test]
 async fn wrong_letter_case_is_fixed_by_removing_the_mapping() {

@@ -9,7 +9,7 @@ use berth_tests::process::eventually;
 
 use super::{A, B};
 use crate::app::{Answer, Operation};
-use crate::test_bed::{DPS, HUBS, SCOPE, AzureBed, fail, ids};
+use crate::test_bed::{AzureBed, DPS, HUBS, SCOPE, fail, ids};
 
 const ID: &str = "unit-000000";
 

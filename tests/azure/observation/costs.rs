@@ -8,7 +8,7 @@ use berth_emulator::Clock as _;
 use berth_proto::v1::MigrationPhase;
 
 use super::{A, B};
-use crate::test_bed::{HUBS, AzureBed, ids};
+use crate::test_bed::{AzureBed, HUBS, ids};
 use crate::{KEY, OTHER_KEY};
 
 #[tokio::test]

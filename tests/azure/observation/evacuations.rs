@@ -3,7 +3,7 @@
 use berth_emulator::Command;
 
 use super::{A, B, fleet_size};
-use crate::test_bed::{SCOPE, AzureBed};
+use crate::test_bed::{AzureBed, SCOPE};
 
 async fn lose_hub(bed: &AzureBed) {
     bed.run(Command::Outage { service: A.to_owned(), out: true }).await;

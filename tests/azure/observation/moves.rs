@@ -5,7 +5,7 @@ use berth_proto::v1::{MigrationPhase, ReportFinding};
 use berth_tests::emulator::Devices;
 
 use super::{A, B, fleet_size, some};
-use crate::test_bed::{SCOPE, AzureBed, fail, ids, realistic_emulator};
+use crate::test_bed::{AzureBed, SCOPE, fail, ids, realistic_emulator};
 
 /// Starts a handover of a pointed group, whose second wave waits for the operator.
 async fn with_canary() -> AzureBed {

@@ -9,7 +9,7 @@ use serde_json::json;
 
 use super::{A, B, fleet_size, printed_commands};
 use crate::KEY;
-use crate::test_bed::{DPS, HUBS, SCOPE, AzureBed, realistic_emulator};
+use crate::test_bed::{AzureBed, DPS, HUBS, SCOPE, realistic_emulator};
 
 const C: &str = HUBS[2];
 

@@ -8,7 +8,7 @@ use berth_tests::process::eventually;
 use serde_json::json;
 
 use super::{A, B};
-use crate::test_bed::{DPS, SCOPE, AzureBed, device, emulator, fail, ids};
+use crate::test_bed::{AzureBed, DPS, SCOPE, device, emulator, fail, ids};
 
 const ID: &str = "unit-000000";
 
@@ -157,8 +157,7 @@ async fn explanation_makes_no_azure_call() {
 async fn hub_in_a_failover_is_down() {
     for code in [401_001, 403_001, 404_012] {
         let bed =
-            AzureBed::configured_in_real_time(emulator(), 1, |config| config.switches.hub_outage_code = code)
-                .await;
+            AzureBed::real_time(emulator().edit(|config| config.switches.hub_outage_code = code), 1).await;
         bed.seed_and_assign("unit-", A, 1).await;
         set_outage(&bed, A, true).await;
         bed.pass_minutes(2, 5).await;

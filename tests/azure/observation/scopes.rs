@@ -6,7 +6,7 @@ use berth_emulator::{Clock, Command};
 use berth_proto::v1::{DriftClass, ListDriftRequest, ReportFinding};
 
 use super::{A, B, fleet_size};
-use crate::test_bed::{HUBS, SCOPE, SECOND_DPS, SECOND_SCOPE, AzureBed, ids};
+use crate::test_bed::{AzureBed, HUBS, SCOPE, SECOND_DPS, SECOND_SCOPE, ids};
 
 const ID: &str = "unit-000000";
 

@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use super::{A, B};
-use crate::test_bed::{HUBS, SCOPE, AzureBed, fail, ids};
+use crate::test_bed::{AzureBed, HUBS, SCOPE, fail, ids};
 
 const WARNING: &str = "the enrollment group `meters` of scope";
 

@@ -8,7 +8,9 @@ use berth_proto::v1::{ReportFinding, SweepState};
 use berth_tests::process::eventually;
 
 use super::{A, B};
-use crate::test_bed::{DPS, HUBS, SCOPE, SECOND_DPS, SECOND_SCOPE, SILENT_DPS, AzureBed, emulator, fail, ids};
+use crate::test_bed::{
+    AzureBed, DPS, HUBS, SCOPE, SECOND_DPS, SECOND_SCOPE, SILENT_DPS, emulator, fail, ids,
+};
 
 /// The hub of the healthy stamp. The other hubs are in the sick one.
 const HEALTHY: &str = HUBS[3];

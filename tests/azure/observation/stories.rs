@@ -5,7 +5,7 @@ use berth_emulator::Command;
 use serde_json::json;
 
 use super::{A, B};
-use crate::test_bed::{DPS, HUBS, SCOPE, AzureBed, ids};
+use crate::test_bed::{AzureBed, DPS, HUBS, SCOPE, ids};
 
 const DEVICES: u32 = 10;
 

@@ -7,7 +7,7 @@ use berth_proto::v1::MigrationPhase;
 
 use super::{A, B};
 use crate::app::{Answer, Operation};
-use crate::test_bed::{HUBS, SCOPE, AzureBed, device, realistic_emulator};
+use crate::test_bed::{AzureBed, HUBS, SCOPE, device, realistic_emulator};
 use crate::{KEY, gateway};
 
 const SLEEPER: &str = "group-sleeper";

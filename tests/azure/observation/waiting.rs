@@ -7,7 +7,7 @@ use berth_emulator::{Clock as _, Command};
 
 use super::{A, B};
 use crate::app::{Answer, Operation};
-use crate::test_bed::{SCOPE, AzureBed, ids};
+use crate::test_bed::{AzureBed, SCOPE, ids};
 
 const ID: &str = "unit-000000";
 

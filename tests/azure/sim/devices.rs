@@ -9,7 +9,7 @@ use berth_azure::dps::{self, AllocationPolicy, Attestation, CustomAllocation, Re
 use berth_azure::hub::{Identity, MethodCall};
 use berth_azure::{DeviceKey, IfMatch, Secret, SharedKey, Unknown};
 use berth_client::{Client, v1};
-use berth_emulator::{Command, Config, Tier};
+use berth_emulator::{Command, Tier};
 use berth_tests::azure::{Azure, DPS, HOOK_CODE, SCOPE};
 use berth_tests::emulator::Devices;
 use berth_tests::history::{Device, Hub, OpKind};
@@ -54,7 +54,8 @@ pub async fn start_azure(traits: Vec<Trait>) -> Azure {
     let fleet = fleet.spread_ms(100).retries_ms(500, 2_000).hub_attempts(1);
     let emulator = berth_tests::azure::emulator(&load::hubs()).bearer(ARM_TOKEN).traffic_manager();
     // A hub's queue outlasts the fault `throttle`. One S1 unit would then create an identity a minute.
-    let emulator = emulator.edit(|config| config.hubs.iter_mut().for_each(|hub| (hub.tier, hub.units) = (Tier::S3, 2)));
+    let emulator =
+        emulator.edit(|config| config.hubs.iter_mut().for_each(|hub| (hub.tier, hub.units) = (Tier::S3, 2)));
     let azure = Azure::start_with(emulator.late_writes().quick_polls().devices(fleet)).await;
     azure.wait_until(|status| status["hubs"][0]["connected"] == AWAKE.len()).await;
     let asleep = ("sim-", FLEET_HUBS.start, AWAKE.len() as u32, ASLEEP.len() as u32);

@@ -15,7 +15,7 @@ use berth_emulator::{Clock, Command};
 use berth_tests::emulator::{Devices, EmulatorBuilder};
 
 use super::throttling;
-use crate::test_bed::{DPS, HUBS, SCOPE, SWEEP_TIMEOUT, AzureBed, device, emulator, fail};
+use crate::test_bed::{AzureBed, DPS, HUBS, SCOPE, SWEEP_TIMEOUT, device, emulator, fail};
 
 const DEVICES: u32 = 3_000;
 /// Enough devices to tell a query for each from none.

@@ -6,9 +6,7 @@ use std::path::Path;
 use std::process::{Child, ChildStderr, Command as Process, Stdio};
 use std::sync::Arc;
 
-use berth_emulator::{
-    Allocation, Command, Config, Emulator, PolicyConfig, RunningEmulator, SystemRandomness, WallClock,
-};
+use berth_emulator::{Allocation, Command, Config, PolicyConfig, RunningEmulator, WallClock};
 pub use berth_tests::emulator::KEY;
 use berth_tests::emulator::{EmulatorBuilder, policy};
 use berth_tests::node::NodeBuilder;
@@ -152,7 +150,7 @@ impl Site {
             config.dps[0].policies = policies(&DPS_RIGHTS);
             config.dps[0].allocation = Allocation::default();
         });
-        let emulator = emulator.edit(case.configure).start(WallClock::new()).await;
+        let emulator = emulator.edit(&case.configure).start(WallClock::new()).await;
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let (proxy, requests) = (listener.local_addr().unwrap(), Traffic::default());
         tokio::spawn(serve_proxy(

@@ -10,7 +10,9 @@ use berth_core::{
     Remove, Status, WaveNo,
 };
 
-use super::cluster::{ModelDirectory, DEVICES, HUBS, MigrationKind, SOURCE, TARGET, assignment, device_id, import};
+use super::cluster::{
+    DEVICES, HUBS, MigrationKind, ModelDirectory, SOURCE, TARGET, assignment, device_id, import,
+};
 use super::device::{Device, EnrollmentKind, Firmware};
 use super::disconnect::Identities;
 use super::leader::LeaderMemory;

@@ -6,7 +6,7 @@ use futures_util::future::TryJoinAll;
 
 use super::*;
 use crate::gateway::settings;
-use crate::test_bed::{DPS, AzureBed, emulator};
+use crate::test_bed::{AzureBed, DPS, emulator};
 
 const DEVICES: u32 = 20;
 const A: &str = HUBS[0];

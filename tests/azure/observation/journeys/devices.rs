@@ -6,7 +6,7 @@ use berth_azure::{DeviceKey, IfMatch, Secret, SharedKey};
 use berth_emulator::{Assignment, Command};
 
 use super::{A, B};
-use crate::test_bed::{SCOPE, AzureBed, device, realistic_emulator};
+use crate::test_bed::{AzureBed, SCOPE, device, realistic_emulator};
 use crate::{KEY, OTHER_KEY};
 
 /// With these quotas, no budget decides a line.
