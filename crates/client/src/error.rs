@@ -179,7 +179,7 @@ impl AttemptError {
             }
             // Older versions report any difference of restore epochs with this error.
             ApiError::TokenBeforeRestore { asked, actual } if asked > actual => {
-                crate::restore::superseded_error(actual, asked)
+                crate::transport::restore::superseded_error(actual, asked)
             }
             decoded => decoded,
         };

@@ -20,69 +20,39 @@
 #![cfg_attr(not(test), deny(clippy::disallowed_methods))]
 #![warn(missing_docs)]
 
-mod backup;
-mod batcher;
-mod breaker;
-mod budget;
-mod call;
-mod channel;
-mod choice;
-mod cluster;
-mod counters;
-mod credentials;
-mod device;
-mod discovery;
-mod dispatch;
+mod api;
 mod error;
-mod fleet;
-mod hedge;
-mod import;
-mod lookup;
-mod message;
-mod migration;
-mod named_node;
-mod node;
 mod options;
-mod pages;
-mod reconcile;
-mod request;
-mod request_id;
 mod resolver;
-mod restore;
-mod routing;
-mod session;
-mod topology;
-mod trace;
-mod trust;
-mod watch;
+mod transport;
 
 pub use berth_azure::{CredentialError, KeySource};
 pub use berth_proto::v1;
 
-pub use backup::BackupStream;
+pub use api::backup::BackupStream;
+pub use api::device::ExportStream;
+pub use api::import::{CHUNK_ROWS_MAX, CHUNKS_IN_FLIGHT_MAX, ImportTotals};
+pub use api::lookup::LookupStream;
+pub use api::message::pack_ids;
+pub use api::migration::STAGE_CHUNK_IDS_MAX;
+pub use api::pages::{DevicePages, MemberPages};
 pub use berth_proto::error::ApiError;
-pub use call::Client;
-pub use channel::Channel;
-pub use credentials::Credentials;
-pub use device::ExportStream;
 pub use error::{EndpointError, Error};
-pub use import::{CHUNK_ROWS_MAX, CHUNKS_IN_FLIGHT_MAX, ImportTotals};
-pub use lookup::LookupStream;
-pub use message::pack_ids;
-pub use migration::STAGE_CHUNK_IDS_MAX;
 pub use options::{Options, at_least, bounded, linearizable, local};
-pub use pages::{DevicePages, MemberPages};
 pub use resolver::{
     AtHub, Call, DPS_SCOPES_MAX, DeviceError, DpsAccess, ForDevice, HubFailure, HubFailureKind,
     KNOWN_DEVICES_MAX, LastKnownFile, LastKnownOptions, Moving, NoHub, RESOLVE_MANY_MAX, ResolveError,
     Resolved, Resolver, ResolverError, ResolverOptions, ResolverStats, Source, WithDevice, WithDeviceLayer,
     with_problem,
 };
+pub use transport::call::Client;
+pub use transport::channel::Channel;
+pub use transport::credentials::Credentials;
 // For `berth agent` and `berth gateway`. They are not part of the stable API.
+pub use api::watch::Watch;
 #[doc(hidden)]
 pub use resolver::{Attempt, RetriesEnded, hub_backoff};
-pub use trace::in_trace;
-pub use watch::Watch;
+pub use transport::trace::in_trace;
 
 // A re-export, because a `#[deprecated]` type alias would break `use berth_client::Seen::*`.
 /// Deprecated name of [`HubFailureKind`].

@@ -58,7 +58,7 @@ pub fn local() -> Option<v1::Consistency> {
 
 /// Includes every write older than `age`, which can be up to ten minutes.
 pub fn bounded(age: Duration) -> Option<v1::Consistency> {
-    level(v1::consistency::Level::Bounded(crate::message::duration(age)))
+    level(v1::consistency::Level::Bounded(crate::api::message::duration(age)))
 }
 
 /// Includes everything in the response that carried `token`.

@@ -20,11 +20,11 @@ use self::reason::step_reason;
 use self::select::SelectorScan;
 use self::settle::SettleBackoff;
 use self::throttle::StepThrottle;
-use crate::canaries::Canaries;
-use crate::lookout::Lookout;
+use crate::arrivals::canaries::Canaries;
+use crate::arrivals::uninstructed::Lookout;
+use crate::groups::pointing::AdvisedGroups;
 use crate::members::{ACTOR, propose};
 use crate::moves::Moves;
-use crate::pointing::AdvisedGroups;
 use crate::status::arrivals::Arrivals;
 use crate::status::idle_rollback::IdleRollbacks;
 

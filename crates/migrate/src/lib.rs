@@ -68,30 +68,23 @@
 //!   (`reconcile/sweep/restored`).
 #![cfg_attr(not(test), deny(clippy::disallowed_methods))]
 
-mod arm;
-mod canaries;
-mod census;
+mod arrivals;
 mod driver;
-mod latecomers;
-mod left_behind;
-mod lookout;
+mod groups;
 mod member;
 mod members;
 mod migrator;
 mod moves;
 mod nudge;
-mod pointing;
-mod split_groups;
+mod omitted;
 mod stage;
 mod status;
-mod stragglers;
 mod survey;
 mod traffic;
-mod without_dps;
 mod worker;
 
-pub use arm::ArmClient;
+pub use groups::pointing::name_groups;
 pub use members::chunk_members;
 pub use migrator::{Migrator, MoveProblems};
-pub use pointing::name_groups;
 pub use stage::{Stager, StagingError, StagingOrder};
+pub use traffic::arm::ArmClient;

@@ -19,7 +19,7 @@ use berth_reconcile::{
     QueryResult, RegistrationIds, Term, Verifier, has_destination,
 };
 
-use crate::canaries;
+use crate::arrivals::canaries;
 
 /// Equals the call timeout. A shorter wait would only repeat the call at the same cost.
 const RESPONSE_WAIT_MAX: Duration = Duration::from_secs(10);

@@ -17,20 +17,20 @@ use berth_store::machine::Snapshot;
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 
-use crate::arm::ArmClient;
+use crate::arrivals::stragglers::{StragglerChecks, devices_elsewhere};
+use crate::arrivals::without_dps::{follow_members, still_at_target, unseen_moves};
 use crate::driver::Driver;
-use crate::latecomers::latecomers;
-use crate::left_behind::left_behind;
+use crate::groups::{pointing, split};
 use crate::member::hubs::{awaited_hubs, returned_source};
 use crate::moves::Moves;
+use crate::omitted::latecomers::latecomers;
+use crate::omitted::left_behind::left_behind;
 use crate::status::arrivals::ArrivalHistory;
 use crate::status::idle_rollback::ROLLBACK_IDLE_AFTER;
-use crate::stragglers::{StragglerChecks, devices_elsewhere};
 use crate::survey::survey_move;
 use crate::traffic::TrafficSwitcher;
-use crate::without_dps::{follow_members, still_at_target, unseen_moves};
+use crate::traffic::arm::ArmClient;
 use crate::worker::move_members;
-use crate::{pointing, split_groups};
 
 pub struct Migrator {
     reconciler: Reconciler,
@@ -92,10 +92,7 @@ impl Migrator {
             ),
             ("lookout", self.task(async |moves| moves.lookout.run().await)),
             ("canaries", self.task(async |moves| moves.canaries.run().await)),
-            (
-                "split-groups",
-                self.task(async |moves| split_groups::watch(&moves.leader.term, &moves.groups).await),
-            ),
+            ("split-groups", self.task(async |moves| split::watch(&moves.leader.term, &moves.groups).await)),
         ]
     }
 
@@ -139,7 +136,7 @@ impl Migrator {
         findings.extend(unseen_moves(term, migration));
         findings.extend(latecomers(snapshot, migration, self.reconciler.clock.now_ms()).await);
         findings.extend(pointing::reminder(snapshot.topology(), migration));
-        findings.extend(split_groups::of_retired_members(term, &moves.groups, migration).await);
+        findings.extend(split::of_retired_members(term, &moves.groups, migration).await);
         if migration.is_completing_retired() {
             let text = format!(
                 "the migration ends when its retired devices are redirected; if DPS stays unavailable, `berth migrate complete {}` gives them up",
@@ -160,14 +157,14 @@ impl Migrator {
     /// Returns a warning for each enrollment group that has devices on hubs that it excludes.
     pub async fn group_warnings(&self) -> Vec<Risk> {
         let Some(moves) = self.moves() else { return Vec::new() };
-        split_groups::warnings(&moves.leader.term, &moves.groups).await
+        split::warnings(&moves.leader.term, &moves.groups).await
     }
 
     /// Names the groups that keep a balance from its goal. A follower knows none.
     pub fn split_groups(&self, request: peer::FindSplitGroups) -> BoxFuture<'_, Vec<String>> {
         Box::pin(async move {
             let Some(moves) = self.moves() else { return Vec::new() };
-            split_groups::of_balance(&moves.leader.term, &moves.groups, &request).await
+            split::of_balance(&moves.leader.term, &moves.groups, &request).await
         })
     }
 

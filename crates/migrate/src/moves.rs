@@ -4,13 +4,13 @@ use std::sync::Arc;
 
 use berth_reconcile::{Doctor, Leader};
 
-use crate::canaries::Canaries;
-use crate::lookout::Lookout;
+use crate::arrivals::canaries::Canaries;
+use crate::arrivals::uninstructed::Lookout;
+use crate::groups::pointing::AdvisedGroups;
 use crate::member::MemberSteps;
 use crate::member::groups::Groups;
 use crate::nudge::Nudges;
 use crate::nudge::disconnect::Disconnects;
-use crate::pointing::AdvisedGroups;
 use crate::status::arrivals::Arrivals;
 use crate::status::idle_rollback::IdleRollbacks;
 use crate::status::quota_waits::QuotaWaits;

@@ -2,10 +2,10 @@
 //!
 //! Each sampled member gives one [`Hop`]. Each pair of hubs gives another, which stands for the members that were not read.
 
-mod census;
 mod dps;
 mod group_advice;
 
+mod group_counts;
 pub mod twins;
 mod unmoved;
 
@@ -30,10 +30,10 @@ use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
 use self::twins::PlanQueries;
-use crate::left_behind::drifted_to;
+use crate::groups::pointing::AdvisedGroups;
 use crate::member::groups::{GroupSearch, Groups};
 use crate::member::hubs::PROBES_MAX;
-use crate::pointing::AdvisedGroups;
+use crate::omitted::left_behind::drifted_to;
 
 /// Time limit for a survey. It must be shorter than a follower's timeout for forwarded calls.
 const TIME_LIMIT: Duration = Duration::from_secs(4);

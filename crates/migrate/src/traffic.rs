@@ -10,6 +10,8 @@
 //! A lasting failure pauses a cut-over with ARM's error, and undoes no flip. A handover switches endpoints
 //! while it completes, and waits in that phase.
 
+pub mod arm;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,8 +27,8 @@ use berth_proto::convert::migration_name;
 use berth_reconcile::{AuthorityError, Term, millis};
 use futures_util::future::try_join_all;
 
-use crate::arm::{ArmClient, ArmError};
 use crate::members::{ACTOR, propose};
+use crate::traffic::arm::{ArmClient, ArmError};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Consecutive failures after which the error is recorded in the migration.

@@ -6,7 +6,7 @@
 //!
 //! The clients are private to this module.
 
-pub mod authority;
+pub mod api;
 mod back_off;
 pub mod client;
 mod dps;
@@ -28,11 +28,11 @@ use berth_edge::failure_log::LineLimit;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use self::authority::Authority;
+use self::api::Authority;
 use self::dps_failures::DpsFailures;
 use self::markers::Markers;
-use crate::budget::Budgets;
 use crate::node::NodeContext;
+use crate::node::budget::Budgets;
 use crate::outcome::{QueryError, QueryResult};
 
 /// Interval at which a long sleep checks the term.

@@ -36,8 +36,8 @@ use tokio::time::{Instant, timeout_at};
 use crate::azure::gate::{Gate, Priority};
 use crate::azure::listing::Allocation;
 use crate::azure::rights::DPS_CALLS;
-use crate::budget::BudgetKey;
-use crate::config::{AzureConfig, LiveHubCredentials};
+use crate::node::budget::BudgetKey;
+use crate::node::config::{AzureConfig, LiveHubCredentials};
 use crate::reconciler::Reconciler;
 use crate::term::Term;
 

@@ -13,15 +13,15 @@ use berth_core::reconcile::ObservedRegistration;
 use berth_core::{DeviceId, Epoch, Hub, HubName, HubNo, Scope};
 use parking_lot::Mutex;
 
-use crate::azure::authority::{EnrollmentRecord, RefusedWrite, SkippedWrites, WriteMethod};
+use crate::azure::api::{EnrollmentRecord, RefusedWrite, SkippedWrites, WriteMethod};
 use crate::azure::gate::Priority;
-use crate::directory::has_destination;
-use crate::drift::list::DriftAspect;
-use crate::epoch_cache::EpochCache;
-use crate::hub_health::HubHealth;
 use crate::ids::{DeviceQuery, RegistrationIds};
+use crate::node::directory::has_destination;
 use crate::outcome::{FailureCause, QueryError, QueryResult, RETRY_DELAY};
+use crate::probes::hub_health::HubHealth;
 use crate::term::Term;
+use crate::term::drift::list::DriftAspect;
+use crate::term::epoch_cache::EpochCache;
 
 /// How long the members of a rejected batch are written singly. This must outlast a pass over a large migration.
 const UNBATCHED_TTL_MS: u64 = 24 * 3_600_000;

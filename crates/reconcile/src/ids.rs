@@ -25,9 +25,9 @@ use parking_lot::Mutex;
 
 use self::coverage::ScanState;
 use self::scan::ScanFreshness;
-use crate::azure::authority::EnrollmentRecord;
+use crate::azure::api::EnrollmentRecord;
 use crate::azure::gate::Priority;
-use crate::directory::{NO_REGISTRATION, feature_level, served_scope};
+use crate::node::directory::{NO_REGISTRATION, feature_level, served_scope};
 use crate::outcome::{QueryError, QueryResult};
 use crate::term::Term;
 

@@ -4,11 +4,11 @@ use std::sync::Arc;
 
 use crate::azure::Azure;
 use crate::enrollments::Enrollments;
-use crate::hub_health::HubHealth;
 use crate::ids::RegistrationIds;
 use crate::node::NodeContext;
-use crate::outages::Outages;
-use crate::sightings::Sightings;
+use crate::probes::connections::Sightings;
+use crate::probes::hub_health::HubHealth;
+use crate::probes::outages::Outages;
 use crate::term::Term;
 use crate::verify::Verifier;
 

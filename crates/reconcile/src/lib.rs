@@ -44,39 +44,22 @@
 //!   The scope is in the URL because the body does not identify the DPS instance.
 #![cfg_attr(not(test), deny(clippy::disallowed_methods))]
 
-mod absences;
 mod azure;
-mod budget;
-mod cache;
-mod config;
-mod directory;
 mod doctor;
-mod drift;
-mod emptied;
-mod enrolled_ids;
 mod enrollments;
-mod epoch_cache;
-mod group_index;
 pub mod hook;
-mod hook_secrets;
-mod hub_health;
 mod ids;
 mod leader;
-mod metrics;
 mod node;
-mod outages;
 mod outcome;
-mod placements;
+mod probes;
 mod reconciler;
-mod scope_access;
-mod sightings;
 mod sweep;
-mod swept;
 mod term;
 mod verify;
 
 pub use azure::Azure;
-pub use azure::authority::{
+pub use azure::api::{
     Authority, BULK_WRITE_MAX, EnrollmentRecord, MayWrite, RefusedWrite, RegistrationRecord, SkippedWrites,
     WriteMethod, observe_identity, twin_identity,
 };
@@ -90,41 +73,41 @@ pub use azure::listing::{
 };
 pub use azure::markers::Markers;
 pub use azure::pages::Pages;
-pub use budget::{BudgetKey, GRANT_TTL, Quotas, Rate, ReportRank, Reporter, millis};
-pub use cache::DeviceCache;
-pub use config::{AzureConfig, LiveHubCredentials};
-pub use directory::{
+pub use doctor::Doctor;
+pub use enrollments::enforce::Enforcement;
+pub use enrollments::{EnrollmentUpdate, Enrollments};
+pub use ids::{DeviceQuery, RegistrationIds};
+pub use leader::Leader;
+pub use node::NodeContext;
+pub use node::budget::{BudgetKey, GRANT_TTL, Quotas, Rate, ReportRank, Reporter, millis};
+pub use node::config::{AzureConfig, LiveHubCredentials};
+pub use node::directory::{
     count_mappings, directory_side, dps_address, feature_level, fold_devices, has_destination, has_dps,
     is_in_transit, missing_dps_reason, served_scope, stranded_by,
 };
-pub use doctor::Doctor;
-pub use drift::list::{DRIFTS_MAX, DriftAspect, DriftEntry, DriftKey, is_second_identity};
-pub use drift::{DriftPage, Drifts};
-pub use enrollments::enforce::Enforcement;
-pub use enrollments::{EnrollmentUpdate, Enrollments};
-pub use epoch_cache::EpochCache;
-pub use group_index::GroupIndex;
-pub use hook_secrets::load_secrets as load_hook_secrets;
-pub use hub_health::HubHealth;
-pub use ids::{DeviceQuery, RegistrationIds};
-pub use leader::Leader;
-pub use metrics::ReconcileMetrics;
-pub use node::NodeContext;
-pub use outages::Outages;
+pub use node::hook_secrets::load_secrets as load_hook_secrets;
+pub use node::metrics::ReconcileMetrics;
+pub use node::scope_access::AllowedCredentials;
 pub use outcome::{
     FailureCause, Finding, HubRefusal, Proof, QueryError, QueryResult, RETRY_DELAY, Verification,
 };
+pub use probes::connections::Sightings;
+pub use probes::hub_health::HubHealth;
+pub use probes::outages::Outages;
 pub use reconciler::Reconciler;
 pub use reconciler::follower::exhausted_scope_hint;
 pub use reconciler::sweeps::StartSweepError;
-pub use scope_access::AllowedCredentials;
-pub use sightings::Sightings;
 pub use sweep::compare::PLACEMENT_TTL_MS;
 pub use sweep::gaps::sweep_gaps;
 pub use sweep::plan::plan_sweep;
 pub use sweep::report::{SweepOptions, SweepPhase, SweepPlan, SweepReport, SweepState};
 pub use sweep::stranded::{closed_sources, hubs_to_search};
 pub use term::Term;
+pub use term::cache::DeviceCache;
+pub use term::drift::list::{DRIFTS_MAX, DriftAspect, DriftEntry, DriftKey, is_second_identity};
+pub use term::drift::{DriftPage, Drifts};
+pub use term::epoch_cache::EpochCache;
+pub use term::group_index::GroupIndex;
 pub use verify::Verifier;
 pub use verify::priority::report_rank;
 pub use verify::read_through::reads_through;

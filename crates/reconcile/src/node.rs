@@ -1,5 +1,12 @@
 //! The parts of a node that all terms share.
 
+pub mod budget;
+pub mod config;
+pub mod directory;
+pub mod hook_secrets;
+pub mod metrics;
+pub mod scope_access;
+
 use std::sync::Arc;
 
 use berth_consensus::directory::Directory;
@@ -9,8 +16,8 @@ use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 
-use crate::budget::Quotas;
-use crate::metrics::ReconcileMetrics;
+use crate::node::budget::Quotas;
+use crate::node::metrics::ReconcileMetrics;
 use crate::outcome::{QueryError, QueryResult, WAITING_MAX};
 
 /// The actor recorded for the reconciler's commands.

@@ -24,7 +24,7 @@ use tokio::time::timeout;
 
 use self::exhausted::ExhaustedScopes;
 use self::offline::{FORWARDS_PER_MINUTE, OfflineLimit, READS_PER_MINUTE};
-use crate::azure::authority::Authority;
+use crate::azure::api::Authority;
 use crate::azure::{Azure, AzureAccess};
 use crate::leader::Leader;
 use crate::node::NodeContext;

@@ -3,6 +3,15 @@
 //! Each term starts with empty state. A task that outlives its term keeps the old value, so its late results never reach
 //! the next term, and [`Azure`] refuses its calls.
 
+mod absences;
+pub mod cache;
+pub mod drift;
+pub mod enrolled_ids;
+pub mod epoch_cache;
+pub mod group_index;
+pub mod placements;
+mod sweep_results;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Deref;
 use std::sync::Arc;
@@ -10,17 +19,17 @@ use std::sync::Arc;
 use berth_core::ScopeNo;
 use parking_lot::Mutex;
 
-use crate::absences::Absences;
 use crate::azure::Azure;
 use crate::azure::listing::Allocation;
-use crate::cache::DeviceCache;
-use crate::drift::Drifts;
-use crate::enrolled_ids::EnrolledIds;
-use crate::group_index::GroupIndex;
 use crate::node::NodeContext;
 use crate::outcome::Verification;
-use crate::placements::Placements;
-use crate::swept::Swept;
+use crate::term::absences::Absences;
+use crate::term::cache::DeviceCache;
+use crate::term::drift::Drifts;
+use crate::term::enrolled_ids::EnrolledIds;
+use crate::term::group_index::GroupIndex;
+use crate::term::placements::Placements;
+use crate::term::sweep_results::Swept;
 
 pub struct Term {
     pub azure: Azure,

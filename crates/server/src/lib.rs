@@ -16,11 +16,13 @@
 
 pub mod backup;
 pub mod config;
+mod diagnose;
 pub mod health;
 pub mod http;
 pub mod metrics;
 pub mod monitor;
 pub mod notify;
+mod plan;
 pub mod rpc;
 pub mod run;
 pub mod web;

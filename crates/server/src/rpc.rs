@@ -2,14 +2,12 @@
 //! The rules themselves are in `berth-core`.
 
 mod access;
-mod assess;
 mod backup;
-mod balance;
 mod cluster;
-mod common;
+pub(crate) mod common;
 mod cost;
 mod departures;
-mod device;
+pub(crate) mod device;
 mod dispatch;
 mod doctor;
 mod drift;
@@ -19,22 +17,20 @@ mod follow;
 mod import;
 mod list;
 mod lookup;
-mod migration;
+pub(crate) mod migration;
 mod moves;
-mod names;
-mod observations;
-mod reconcile;
+pub(crate) mod names;
+pub(crate) mod reconcile;
 mod removal;
 mod replies;
 mod report;
-mod resolve;
 mod routes;
 mod routing;
 mod scan;
 mod sweep;
 mod topology;
 mod unary;
-mod walk;
+pub(crate) mod walk;
 mod watch;
 
 use std::sync::Arc;
@@ -51,23 +47,25 @@ use berth_reconcile::{Doctor, Reconciler};
 use replies::LocalReplies;
 use tokio::task::JoinSet;
 
+use crate::diagnose::finalized::FinalizedCounts;
+
 pub use cluster::ClusterApi;
 pub use routes::services;
 
 /// Implements all public services except `ClusterService`.
 #[derive(Clone)]
 pub struct Api {
-    directory: Directory,
-    reconciler: Reconciler,
-    migrator: Arc<Migrator>,
-    doctor: Arc<Doctor>,
+    pub(crate) directory: Directory,
+    pub(crate) reconciler: Reconciler,
+    pub(crate) migrator: Arc<Migrator>,
+    pub(crate) doctor: Arc<Doctor>,
     /// `None` without a Resource Manager credential.
-    arm: Option<Arc<ArmClient>>,
+    pub(crate) arm: Option<Arc<ArmClient>>,
     allowed_credentials: Arc<berth_reconcile::AllowedCredentials>,
     resolved_drift: LocalReplies<v1::ResolveDriftResponse>,
     started_sweeps: LocalReplies<v1::StartSweepResponse>,
-    balance_lock: Arc<tokio::sync::Mutex<()>>,
-    finalized_counts: migration::FinalizedCounts,
+    pub(crate) balance_lock: Arc<tokio::sync::Mutex<()>>,
+    pub(crate) finalized_counts: FinalizedCounts,
     watches: Arc<watch::WatchShared>,
     failed_reports: Arc<LineLimit>,
 }
@@ -191,6 +189,6 @@ impl Api {
     }
 }
 
-fn parse_device_id(text: &str) -> Result<DeviceId, ApiError> {
+pub(crate) fn parse_device_id(text: &str) -> Result<DeviceId, ApiError> {
     DeviceId::parse(text).map_err(|error| ApiError::invalid("device_id", error))
 }

@@ -15,7 +15,7 @@ use super::hub::{Call, HubFailureKind};
 use super::hub_retries::hub_backoff;
 use super::response::{ResolveError, Resolved};
 use super::rules::{self, ReportOutcome, RetryAction, RetryHistory};
-use crate::call::DEADLINE_MAX;
+use crate::transport::call::DEADLINE_MAX;
 
 /// Timeout for a read at the device's previous hub.
 const PREVIOUS_HUB_TIMEOUT: Duration = Duration::from_secs(5);

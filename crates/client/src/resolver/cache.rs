@@ -17,7 +17,7 @@ use uuid::Uuid;
 
 use super::options::ResolverError;
 use super::response::{NoHub, Resolved, Source, age_bound, table_entry};
-use crate::session::ReadPosition;
+use crate::transport::session::ReadPosition;
 use file::CacheFile;
 
 /// Maximum cache capacity. A full cache takes about 100 MB of memory and 60 MB on disk.

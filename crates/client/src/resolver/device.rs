@@ -9,7 +9,7 @@ use super::Resolver;
 use super::attempt::RetriesEnded;
 use super::hub::{Call, DeviceError, HubFailure};
 use super::response::Resolved;
-use crate::call::DEADLINE_MAX;
+use crate::transport::call::DEADLINE_MAX;
 
 impl Resolver {
     /// Runs `operation` at the device's hub. Retries it if the hub is wrong or not ready yet.

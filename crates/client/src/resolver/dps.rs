@@ -17,7 +17,7 @@ use tokio::time::Instant;
 use super::cache::LastKnownCache;
 use super::options::ResolverError;
 use super::response::{self, Resolved, Source};
-use crate::call::Client;
+use crate::transport::call::Client;
 
 /// Maximum entries of [`ResolverOptions::dps`](crate::ResolverOptions::dps).
 pub const DPS_SCOPES_MAX: usize = 8;

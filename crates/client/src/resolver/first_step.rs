@@ -14,7 +14,7 @@ use super::Resolver;
 use super::fallback::BOUNDED_PATIENCE;
 use super::lane::ReadClass;
 use super::response::{self, ResolveError, Resolved, decode_row};
-use crate::batcher::Lookup;
+use crate::api::batcher::Lookup;
 use crate::options::local;
 
 impl Resolver {

@@ -8,7 +8,7 @@ use berth_core::Backoff;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use crate::budget::RetryBudget;
+use crate::transport::budget::RetryBudget;
 
 /// Most failures are isolated, so the first retry is quick.
 const FIRST_DELAY_MAX: Duration = Duration::from_millis(20);

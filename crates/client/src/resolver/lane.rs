@@ -10,10 +10,10 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::response;
-use crate::batcher::{Batcher, Traffic};
-use crate::call::Client;
+use crate::api::batcher::{Batcher, Traffic};
 use crate::error::Error;
-use crate::session::ReadPosition;
+use crate::transport::call::Client;
+use crate::transport::session::ReadPosition;
 
 const SILENCE_POLL: Duration = Duration::from_millis(50);
 /// A node that was only slow may have a later position, so the lane asks all nodes again after this time.

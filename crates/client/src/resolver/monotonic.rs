@@ -15,15 +15,14 @@ use futures_util::stream::FuturesUnordered;
 use tokio::time::{Instant, sleep};
 use tonic::Code;
 
-use super::ResolverState;
 use super::lane::Lane;
-use super::response;
-use crate::batcher::Rows;
-use crate::call::Client;
+use super::{ResolverState, response};
+use crate::api::batcher::Rows;
+use crate::api::lookup::BatchAnswer;
 use crate::error::Error;
-use crate::lookup::BatchAnswer;
 use crate::options::at_least;
-use crate::session::ReadPosition;
+use crate::transport::call::Client;
+use crate::transport::session::ReadPosition;
 
 /// How long a read that may keep its older answer waits for the repeat. A connected replica lags by less.
 const REPEAT_PATIENCE: Duration = Duration::from_millis(400);

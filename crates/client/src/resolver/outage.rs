@@ -9,7 +9,7 @@ use super::ResolverState;
 use super::lane::ReadClass;
 use super::lookup::send_batch;
 use super::pending::LaneBackend;
-use crate::batcher;
+use crate::api::batcher;
 use crate::error::Error;
 use crate::options::{bounded, local};
 

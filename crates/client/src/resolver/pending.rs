@@ -14,12 +14,12 @@ use tonic::Code;
 
 use super::ResolverState;
 use super::lane::ReadClass;
-use crate::batcher::{
+use crate::api::batcher::{
     self, Admission, Backend, Batch, Batcher, Lookup, LookupResult, QUEUED_MAX, Rows, Ticket,
 };
+use crate::api::lookup::BatchAnswer;
 use crate::error::Error;
-use crate::lookup::BatchAnswer;
-use crate::trace;
+use crate::transport::trace;
 
 /// Maximum total of devices in the unshared lists that continue after their callers stop waiting.
 pub(super) const BATCH_DEVICES_MAX: usize = QUEUED_MAX;

@@ -5,13 +5,12 @@ use berth_proto::v1::report_response::Result as ReportResult;
 use berth_proto::v1::{self, DriftClass, HubObservation};
 use tokio::time::Instant;
 
-use super::Resolver;
 use super::hub::HubFailureKind;
 use super::lane::ReadClass;
-use super::problem;
 use super::response::{self, NoHub, ResolveError, Resolved, Source};
 use super::rules::ReportOutcome;
-use crate::session::ReadPosition;
+use super::{Resolver, problem};
+use crate::transport::session::ReadPosition;
 
 impl Resolver {
     /// Reports a hub failure to the cluster, which returns the mapping to use next.

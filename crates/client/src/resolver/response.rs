@@ -5,8 +5,8 @@ use std::time::Duration;
 use berth_proto::error::ApiError;
 use berth_proto::v1;
 
+use crate::api::lookup::BatchAnswer;
 use crate::error::Error;
-use crate::lookup::BatchAnswer;
 
 /// The hub to call for a device.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -3,8 +3,8 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use super::response::{ResolveError, Resolved, Source};
-use crate::call::Client;
-use crate::counters::ClientCounters;
+use crate::transport::call::Client;
+use crate::transport::counters::ClientCounters;
 
 /// Counters since the resolver was created. They are not read atomically, so totals can be slightly off.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]

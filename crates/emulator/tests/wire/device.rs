@@ -232,7 +232,8 @@ async fn allocation_follows_enrollment_policy() {
 
 #[tokio::test]
 async fn registrations_and_polls_have_separate_quotas() {
-    let bed = EmulatorBed::with_config(|config| config.switches.registrations_count_as_operations = true).await;
+    let bed =
+        EmulatorBed::with_config(|config| config.switches.registrations_count_as_operations = true).await;
     bed.enroll("dev-1", json!({ "iotHubs": [HUB_A] })).await;
     let accepted = bed.device("PUT", "dev-1", "/register", &key(), json!({})).await.expect(202).body;
     let suffix = format!("/operations/{}", accepted["operationId"].as_str().unwrap());
@@ -478,7 +479,8 @@ async fn device_id_change_follows_reprovision_policy() {
 #[tokio::test]
 async fn failed_registration_is_visible_with_switch() {
     let bed =
-        EmulatorBed::with_config(|config| config.switches.failed_registration = FailedRegistration::State).await;
+        EmulatorBed::with_config(|config| config.switches.failed_registration = FailedRegistration::State)
+            .await;
     bed.command(Command::Throttle { enabled: false, factor: 1.0 }).await;
     let (url, _) = webhook(vec![(400, json!({}))]).await;
     bed.enroll("dev-1", custom_allocation(&url)).await;

@@ -71,7 +71,8 @@ async fn child_from_a_bulk_call_has_no_parent_scopes() {
 
 #[tokio::test]
 async fn agent_twin_lists_matching_deployments() {
-    let (bed, hub) = (EmulatorBed::from_toml(&format!("{CONFIG}{DEPLOYMENTS}")).await, "hub-c.azure-devices.net");
+    let (bed, hub) =
+        (EmulatorBed::from_toml(&format!("{CONFIG}{DEPLOYMENTS}")).await, "hub-c.azure-devices.net");
     let listed = bed.call("GET", hub, "/configurations", request()).await.expect(200).body;
     assert_eq!(
         (&listed[0]["targetCondition"], &listed[1]["id"]),

@@ -15,7 +15,8 @@ const SERVICES: [(&str, &str, &str, u16); 4] = [
 #[tokio::test]
 async fn token_is_valid_for_its_audience_until_it_expires() {
     let bed =
-        EmulatorBed::from_toml(&format!("{CONFIG}[entra]\nidentity_header = 'h'\ntoken_lifetime_s = 60")).await;
+        EmulatorBed::from_toml(&format!("{CONFIG}[entra]\nidentity_header = 'h'\ntoken_lifetime_s = 60"))
+            .await;
     for (audience, host, path, _) in SERVICES {
         let target = format!("/msi/token?resource={audience}");
         bed.send("GET", "localhost", &target, request()).await.expect(401);

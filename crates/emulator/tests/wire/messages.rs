@@ -10,7 +10,7 @@ use futures_util::future::join_all;
 use serde_json::{Value, json};
 use tokio::net::TcpStream;
 
-use crate::support::{DPS, HUB_A, HUB_B, START, EmulatorBed, key, owner_token, request, sas};
+use crate::support::{DPS, EmulatorBed, HUB_A, HUB_B, START, key, owner_token, request, sas};
 
 const DEVICE: &str = "dev-000000";
 const DEVICE_PATH: &str = "/devices/dev-000000";

@@ -25,9 +25,9 @@ use tokio::sync::Mutex;
 use tokio::time::Instant;
 
 use self::listings::ScopeGroups;
-use crate::census::{Census, SharedCensus};
+use crate::groups::counts::{Census, SharedCensus};
+use crate::groups::pointing::{Pointer, name_groups};
 use crate::members::remember;
-use crate::pointing::{Pointer, name_groups};
 use crate::status::reasons::Reasons;
 
 /// The groups' settings are read this often while a migration depends on them, and less often after it has been idle.

@@ -9,11 +9,11 @@ use berth_core::{DeviceId, Hub, HubNo, MigrationNo, Scope, counted};
 use berth_reconcile::{GroupRow, id_hash};
 use futures_util::future::join_all;
 
-use super::census::is_emptied;
+use super::group_counts::is_emptied;
 use super::{Member, MoveSurvey};
-use crate::census::Census;
+use crate::groups::counts::Census;
+use crate::groups::pointing::{Pointer, name_groups};
 use crate::member::groups::needs_pointing;
-use crate::pointing::{Pointer, name_groups};
 
 /// The destinations of a group's members. Each has one origin and, if one is known, a member.
 type Routes<'s> = BTreeMap<HubNo, (&'s Hub, Option<DeviceId>)>;

@@ -10,7 +10,7 @@ use futures_util::future::BoxFuture;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 
 use super::AzureAccess;
-use crate::budget::{BudgetKey, millis};
+use crate::node::budget::{BudgetKey, millis};
 
 /// The leader repeats its back-offs at this interval, for nodes that missed them or have restarted.
 const REPEAT_INTERVAL: Duration = Duration::from_secs(1);

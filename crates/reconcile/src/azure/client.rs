@@ -21,15 +21,15 @@ use futures_util::{Stream, StreamExt};
 use parking_lot::Mutex;
 use serde_json::Value;
 
-use super::authority::{
+use super::api::{
     Authority, AuthorityFuture, EnrollmentRecord, MayWrite, RegistrationRecord, SkippedWrites, WriteMethod,
     observe_identity, recorded_hub,
 };
 use super::enrollment_writer::{EnrollmentWriter, listed_hubs, parse_hubs};
 use super::errors::{AuthorityError, classify_error, classify_hub_error};
 use super::listing::{Cursor, EnrollmentRow, GroupRow, IdentityRow, Listing, PAGE_ROWS, RegistrationRow};
-use crate::config::{AzureConfig, LiveHubCredentials};
-use crate::scope_access::AllowedCredentials;
+use crate::node::config::{AzureConfig, LiveHubCredentials};
+use crate::node::scope_access::AllowedCredentials;
 
 /// Selects few columns, to keep pages small.
 const IDENTITIES_QUERY: &str = "SELECT deviceId, status, statusReason FROM devices";

@@ -7,11 +7,11 @@ use berth_core::reconcile::ObservedRegistration;
 use berth_core::{HubName, RegistrationId, Scope};
 
 use super::Azure;
-use super::authority::{EnrollmentRecord, RegistrationRecord, SkippedWrites, WriteMethod};
+use super::api::{EnrollmentRecord, RegistrationRecord, SkippedWrites, WriteMethod};
 use super::gate::{BudgetStatus, DPS_OPERATIONS, Gate, Priority};
 use super::listing::{Cursor, EnrollmentRow, GROUPS_MAX, GroupRow, RegistrationRow};
 use super::pages::Pages;
-use crate::budget::BudgetKey;
+use crate::node::budget::BudgetKey;
 use crate::outcome::QueryResult;
 
 const GET_REGISTRATION: &str = "get registration";

@@ -15,7 +15,7 @@ use berth_azure::{AzureError, ClientClock, IfMatch, id};
 use berth_core::{HubEndpoint, HubName, RegistrationId, ScopeNo};
 use parking_lot::Mutex;
 
-use super::authority::{MayWrite, RefusedWrite, SkippedWrites};
+use super::api::{MayWrite, RefusedWrite, SkippedWrites};
 use super::errors::{AuthorityError, classify_error};
 
 /// How long a host name that DPS has refused is tried second.

@@ -7,9 +7,9 @@ use std::time::Duration;
 use berth_core::migration::{Migration, MigrationSpec};
 
 use super::Azure;
-use super::authority::AuthorityFuture;
+use super::api::AuthorityFuture;
 use super::errors::AuthorityError;
-use crate::budget::{BudgetError, BudgetKey, Budgets, Rate, ReportRank, Reporter, millis};
+use crate::node::budget::{BudgetError, BudgetKey, Budgets, Rate, ReportRank, Reporter, millis};
 use crate::outcome::{FailureCause, QueryError, QueryResult};
 
 /// The cost of reading a registration: its record and, if none exists, the enrollment. Both are charged up front.

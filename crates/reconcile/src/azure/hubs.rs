@@ -10,13 +10,13 @@ use berth_core::{DeviceId, Hub};
 use serde_json::Value;
 
 use super::Azure;
-use super::authority::{AuthorityFuture, observe_identity};
+use super::api::{AuthorityFuture, observe_identity};
 use super::client::{first_page, page_query};
 use super::errors::{AuthorityError, classify_hub_error, hub_refusal, unless_missing};
 use super::gate::{BudgetStatus, Gate, Priority};
 use super::listing::IdentityRow;
 use super::pages::Pages;
-use crate::budget::{BudgetKey, Rate};
+use crate::node::budget::{BudgetKey, Rate};
 use crate::outcome::{FailureCause, HubRefusal, QueryError, QueryResult};
 
 const GET_IDENTITY: &str = "get identity";

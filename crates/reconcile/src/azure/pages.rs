@@ -4,10 +4,10 @@ use std::time::Duration;
 
 use berth_core::Backoff;
 
-use super::authority::AuthorityFuture;
+use super::api::AuthorityFuture;
 use super::gate::{Gate, Priority};
 use super::listing::{Cursor, Listing, PAGE_ROWS, ROWS_MAX};
-use crate::budget::millis;
+use crate::node::budget::millis;
 use crate::outcome::{FailureCause, QueryError, QueryResult};
 
 /// Retry delays while a service is unavailable.

@@ -17,7 +17,7 @@ use berth_proto::v1::Check;
 use super::check::Subject;
 use super::explain::{Access, ServiceKind};
 use crate::azure::rights::{DpsRights, Probes, test_dps_rights, test_hub_rights};
-use crate::config::{AzureConfig, LiveHubCredentials};
+use crate::node::config::{AzureConfig, LiveHubCredentials};
 
 /// Longer than the timeouts for connecting and for tokens, so that the error names the cause.
 const CALL_TIMEOUT: Duration = Duration::from_secs(11);
@@ -162,7 +162,7 @@ impl Prober {
     async fn check_hook_secret(&self) -> Check {
         let subject = Subject::new("setting", "azure.hook_secret");
         let Some(source) = &self.config.hook_secret else { return not_set(&subject) };
-        match crate::hook_secrets::load_secrets(source).await {
+        match crate::node::hook_secrets::load_secrets(source).await {
             Ok(_) => subject.unverified(
                 "HOOK",
                 "the secret is readable, but only a registration shows that DPS reaches the hook",

@@ -11,7 +11,7 @@ use berth_core::{DeviceId, Epoch, HubNo, Status};
 use futures_util::future::BoxFuture;
 
 use super::{EnrollmentUpdate, Enrollments};
-use crate::azure::authority::{EnrollmentRecord, WriteMethod};
+use crate::azure::api::{EnrollmentRecord, WriteMethod};
 use crate::azure::gate::Priority;
 use crate::ids::DeviceQuery;
 use crate::outcome::{FailureCause, QueryError, QueryResult, RETRY_DELAY};

@@ -9,10 +9,10 @@ use berth_store::machine::Snapshot;
 
 use super::allocate::Allocator;
 use crate::azure::gate::Priority;
-use crate::drift::list::DriftAspect;
 use crate::ids::holder;
 use crate::ids::scan::ScanFreshness;
-use crate::placements::Arrival;
+use crate::term::drift::list::DriftAspect;
+use crate::term::placements::Arrival;
 
 /// How long a hook call waits for DPS before it replaces a guessed registration ID.
 const CHECK_WAIT_MAX: Duration = Duration::from_secs(1);

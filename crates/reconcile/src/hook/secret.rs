@@ -8,7 +8,7 @@ use std::sync::Arc;
 use berth_azure::{CredentialError, KeySource, Secret};
 use parking_lot::Mutex;
 
-use crate::hook_secrets::load_secrets;
+use crate::node::hook_secrets::load_secrets;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum SecretCheck {

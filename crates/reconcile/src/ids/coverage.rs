@@ -5,7 +5,7 @@ use berth_store::machine::Snapshot;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use crate::directory::feature_level;
+use crate::node::directory::feature_level;
 use crate::outcome::QueryError;
 
 /// The size of a pass, and the state of the directory when it began.

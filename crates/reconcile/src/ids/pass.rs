@@ -9,10 +9,10 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::RegistrationIds;
 use super::coverage::ScanCoverage;
 use crate::azure::gate::Priority;
-use crate::directory::directory_side;
-use crate::drift::list::DriftAspect;
+use crate::node::directory::directory_side;
 use crate::outcome::QueryResult;
 use crate::term::Term;
+use crate::term::drift::list::DriftAspect;
 
 /// Maximum number of devices tracked for duplicates. DPS allows 1,000,000 individual enrollments.
 const TRACKED_MAX: usize = 1_500_000;

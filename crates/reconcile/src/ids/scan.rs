@@ -3,8 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use berth_core::ScopeNo;
-use berth_core::{Mapping, Scope};
+use berth_core::{Mapping, Scope, ScopeNo};
 use berth_store::machine::Snapshot;
 use futures_util::future::{BoxFuture, join_all};
 use tokio::sync::watch;
@@ -14,9 +13,9 @@ use super::pass::EnrollmentPass;
 use super::{DeviceQuery, RegistrationIds};
 use crate::azure::gate::Priority;
 use crate::azure::listing::{EnrollmentRow, PAGES_MAX};
-use crate::budget::millis;
-use crate::enrolled_ids::EnrolledIds;
+use crate::node::budget::millis;
 use crate::outcome::{QueryError, QueryResult};
+use crate::term::enrolled_ids::EnrolledIds;
 
 /// How long after the start of a scan callers wait for it. The scan continues without them.
 const WAIT_MAX: Duration = Duration::from_secs(3);

@@ -10,7 +10,7 @@ use berth_consensus::raft::Leadership;
 use berth_core::ScopeNo;
 use tokio::time::Instant;
 
-use crate::budget::ReportRank;
+use crate::node::budget::ReportRank;
 use crate::outcome::{FailureCause, QueryError, Verification};
 
 /// Maximum lifetime of an entry, because an operator may raise the budget.
@@ -103,7 +103,7 @@ impl ExhaustedScopes {
 mod tests {
     use super::*;
     use crate::Finding;
-    use crate::budget::Reporter;
+    use crate::node::budget::Reporter;
 
     const LEADERSHIP: Leadership = Leadership { term: 3, leader: 1 };
     const SCOPE: (ScopeNo, ReportRank) = (ScopeNo(7), ReportRank::Last);

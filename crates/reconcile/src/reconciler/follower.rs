@@ -11,8 +11,8 @@ use berth_store::machine::Snapshot;
 use tokio::time::Instant;
 
 use super::Reconciler;
-use crate::budget::ReportRank;
-use crate::directory::served_scope;
+use crate::node::budget::ReportRank;
+use crate::node::directory::served_scope;
 use crate::outcome::{FailureCause, Finding, Verification, overloaded_error};
 use crate::verify::priority::report_rank;
 

@@ -16,10 +16,10 @@ use berth_store::machine::Snapshot;
 
 use super::Reconciler;
 use crate::azure::gate::Priority;
-use crate::directory::{feature_level, served_scope};
-use crate::epoch_cache::EpochCache;
 use crate::leader::Leader;
+use crate::node::directory::{feature_level, served_scope};
 use crate::outcome::{Finding, QueryResult};
+use crate::term::epoch_cache::EpochCache;
 
 pub(super) const READS_PER_MINUTE: u64 = 1;
 /// This exceeds the leader's rate, because a follower does not know which reads the leader skips or refunds.

@@ -8,8 +8,8 @@ use futures_util::future::OptionFuture;
 use tokio::time::timeout;
 
 use super::Reconciler;
-use crate::budget::millis;
 use crate::leader::Leader;
+use crate::node::budget::millis;
 use crate::sweep::counts::watch_counts;
 use crate::sweep::names::hash;
 use crate::sweep::plan::plan_sweep;

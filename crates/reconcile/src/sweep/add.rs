@@ -12,7 +12,7 @@ use berth_store::machine::Snapshot;
 
 use super::compare::Suspect;
 use super::run::{SweepError, SweepRun};
-use crate::directory::feature_level;
+use crate::node::directory::feature_level;
 
 /// The second attempt omits the devices that the first one has rejected.
 const ATTEMPTS_MAX: usize = 2;

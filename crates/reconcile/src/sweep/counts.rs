@@ -14,8 +14,8 @@ use futures_util::stream::{FuturesUnordered, StreamExt};
 use super::report::SweepTarget;
 use super::run::{Occasion, SweepRun, run_early_sweep};
 use crate::azure::gate::Priority;
-use crate::directory::count_mappings;
 use crate::leader::Leader;
+use crate::node::directory::count_mappings;
 use crate::term::Term;
 
 const COUNT_INTERVAL: Duration = Duration::from_mins(5);

@@ -8,8 +8,8 @@ use super::compare::{Suspect, compare_identity};
 use super::run::{SweepError, SweepRun, damaged};
 use crate::azure::gate::Priority;
 use crate::azure::listing::IdentityRow;
-use crate::drift::list::DriftAspect;
 use crate::outcome::{Finding, Verification};
+use crate::term::drift::list::DriftAspect;
 use crate::verify::secondary::stray_class;
 
 /// One verification can change the hub, a second the status, and a third proves the result.

@@ -9,9 +9,9 @@ use xxhash_rust::xxh3::Xxh3;
 
 use super::compare::Suspect;
 use super::run::{Occasion, SweepRun};
-use crate::directory::{has_dps, is_in_transit};
-use crate::drift::list::DriftAspect;
+use crate::node::directory::{has_dps, is_in_transit};
 use crate::outcome::Finding;
+use crate::term::drift::list::DriftAspect;
 
 impl SweepRun {
     /// Returns true if a verification would only repeat what is known. The report still counts the suspect's drift.

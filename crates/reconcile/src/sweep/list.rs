@@ -15,10 +15,10 @@ use super::run::{Occasion, SweepError, SweepRun, damaged};
 use crate::azure::gate::Priority;
 use crate::azure::listing::{EnrollmentRow, GroupRow, Listing};
 use crate::azure::pages::Pages;
-use crate::drift::list::DriftAspect;
-use crate::enrolled_ids::EnrolledIds;
 use crate::ids::pass::EnrollmentPass;
 use crate::outcome::FailureCause;
+use crate::term::drift::list::DriftAspect;
+use crate::term::enrolled_ids::EnrolledIds;
 
 /// Number of suspects at which the listing pauses to verify them.
 const SUSPECTS_MAX: usize = 1_000;

@@ -5,7 +5,7 @@ use berth_store::machine::Snapshot;
 
 use super::report::{SweepOptions, SweepPlan, SweepTarget};
 use crate::azure::listing::EXPECTED_PAGE_ROWS;
-use crate::budget::Quotas;
+use crate::node::budget::Quotas;
 
 /// Returns a sweep's targets, with costs estimated from the directory's device counts.
 ///

@@ -18,10 +18,10 @@ use super::report::{
     SweepControl, SweepOptions, SweepPhase, SweepPlan, SweepReport, SweepState, SweepTarget,
 };
 use super::unknown::UnknownEnrollments;
-use crate::directory::{STEP_DEVICES, feature_level};
 use crate::enrollments::Enrollments;
 use crate::ids::RegistrationIds;
 use crate::leader::Leader;
+use crate::node::directory::{STEP_DEVICES, feature_level};
 use crate::term::Term;
 use crate::verify::Verifier;
 

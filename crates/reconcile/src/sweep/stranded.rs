@@ -20,10 +20,10 @@ use super::report::{SweepState, SweepTarget};
 use super::run::{Occasion, SweepError, SweepRun, damaged, run_early_sweep};
 use crate::azure::gate::Priority;
 use crate::azure::listing::EnrollmentRow;
-use crate::directory::{directory_side, feature_level};
-use crate::drift::list::DriftAspect;
 use crate::leader::Leader;
+use crate::node::directory::{directory_side, feature_level};
 use crate::term::Term;
+use crate::term::drift::list::DriftAspect;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Each leader searches again until this long after a move has ended.

@@ -12,10 +12,10 @@ use super::report::SweepPhase;
 use super::run::{SweepError, SweepRun, damaged};
 use crate::azure::gate::Priority;
 use crate::azure::listing::IdentityRow;
-use crate::directory::has_dps;
-use crate::drift::list::DriftAspect;
 use crate::enrollments::enforce::ENFORCE_READS;
+use crate::node::directory::has_dps;
 use crate::outcome::{FailureCause, Finding, Verification};
+use crate::term::drift::list::DriftAspect;
 use crate::verify::device::VERIFY_WAIT_MAX;
 use crate::verify::scopes::Candidate;
 

@@ -13,7 +13,7 @@ use super::names::{ListedNames, hash};
 use super::report::{SweepPlan, SweepTarget};
 use super::run::{SweepError, SweepRun, damaged};
 use crate::azure::gate::Priority;
-use crate::directory::{STEP_DEVICES, dps_address, is_in_transit};
+use crate::node::directory::{STEP_DEVICES, dps_address, is_in_transit};
 
 /// A listing is suspicious if it lacks more than this many devices and more than [`MISSING_PERCENT_MAX`].
 const MISSING_MAX: u64 = 100;

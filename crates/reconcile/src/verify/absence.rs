@@ -12,9 +12,9 @@ use berth_proto::follow::MOVE_GRACE_PERIOD;
 
 use super::Verifier;
 use super::hub_search::{Presences, unread_hub};
-use crate::budget::millis;
-use crate::directory::stranded_by;
 use crate::ids::DeviceQuery;
+use crate::node::budget::millis;
+use crate::node::directory::stranded_by;
 use crate::outcome::{FailureCause, Finding, QueryError, QueryResult, Verification};
 
 /// Cache time of a conclusion that lacks a reading.

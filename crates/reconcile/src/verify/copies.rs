@@ -10,8 +10,8 @@ use super::Verifier;
 use super::absence::Check;
 use super::hub_search::Presences;
 use crate::azure::gate::Priority;
-use crate::directory::directory_side;
 use crate::ids::DeviceQuery;
+use crate::node::directory::directory_side;
 use crate::outcome::{QueryError, QueryResult};
 
 impl Verifier {

@@ -17,10 +17,10 @@ use super::absence::Check;
 use super::flights::device_flight_key;
 use super::priority::{priority_of, reporter_of};
 use crate::azure::gate::{Gate, Priority};
-use crate::directory::{directory_side, is_in_transit};
-use crate::drift::list::{DriftAspect, is_second_identity};
 use crate::ids::DeviceQuery;
+use crate::node::directory::{directory_side, is_in_transit};
 use crate::outcome::{Finding, Proof, QueryError, QueryResult, Verification};
+use crate::term::drift::list::{DriftAspect, is_second_identity};
 
 /// Maximum wait of a report or read-through. The query continues, and its result serves the next caller.
 pub const VERIFY_WAIT_MAX: Duration = Duration::from_secs(4);

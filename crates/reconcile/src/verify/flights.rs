@@ -8,7 +8,7 @@ use tokio::time::Instant;
 
 use super::Verifier;
 use super::singleflight::{FlightKind, FlightRole};
-use crate::azure::authority::EnrollmentRecord;
+use crate::azure::api::EnrollmentRecord;
 use crate::azure::gate::Priority;
 use crate::ids::DeviceQuery;
 use crate::outcome::{Finding, QueryError, QueryResult, Verification};

@@ -10,10 +10,10 @@ use super::Verifier;
 use super::hub_search::unread_hub;
 use super::priority::priority_of;
 use crate::azure::gate::Priority;
-use crate::directory::{feature_level, is_awaited_at, move_kind};
-use crate::drift::list::DriftAspect;
 use crate::ids::DeviceQuery;
+use crate::node::directory::{feature_level, is_awaited_at, move_kind};
 use crate::outcome::{Proof, QueryError, QueryResult};
+use crate::term::drift::list::DriftAspect;
 
 impl Verifier {
     /// Judges a registration, and queries the hubs that the verdict depends on.

@@ -11,8 +11,8 @@ use super::device::VERIFY_WAIT_MAX;
 use super::priority::priority_of;
 use super::secondary::stray_class;
 use crate::azure::gate::Priority;
-use crate::drift::list::DriftAspect;
 use crate::outcome::{Finding, QueryError, QueryResult, Verification};
+use crate::term::drift::list::DriftAspect;
 
 impl Verifier {
     /// Verifies a device without using the cache. A device without DPS is compared with the hubs.

@@ -10,10 +10,10 @@ use berth_core::{DeviceId, EvidenceSource, Hub, Mapping, Status};
 
 use super::Verifier;
 use crate::azure::gate::Priority;
-use crate::directory::fold_devices;
 use crate::ids::DeviceQuery;
+use crate::node::directory::fold_devices;
 use crate::outcome::{QueryError, QueryResult, Verification};
-use crate::placements::{Arrival, Lane, PLACEMENTS_MAX};
+use crate::term::placements::{Arrival, Lane, PLACEMENTS_MAX};
 
 const ROUND_INTERVAL: Duration = Duration::from_millis(200);
 

@@ -5,7 +5,7 @@ use berth_core::reconcile::VerifyTrigger;
 use berth_store::machine::Snapshot;
 
 use crate::azure::gate::Priority;
-use crate::budget::{ReportRank, Reporter};
+use crate::node::budget::{ReportRank, Reporter};
 
 /// A report about a member that counts as unreachable tells nothing new, so it must not delay that member's move.
 pub fn report_rank(snapshot: &Snapshot, mapping: &Mapping) -> ReportRank {

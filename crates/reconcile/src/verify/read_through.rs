@@ -18,11 +18,11 @@ use super::Verifier;
 use super::device::{VERIFY_WAIT_MAX, drift_class};
 use super::priority::priority_of;
 use crate::azure::gate::Priority;
-use crate::budget::millis;
-use crate::cache::NO_EPOCH;
-use crate::directory::feature_level;
-use crate::drift::list::DriftAspect;
+use crate::node::budget::millis;
+use crate::node::directory::feature_level;
 use crate::outcome::{Finding, QueryError, QueryResult, Verification};
+use crate::term::cache::NO_EPOCH;
+use crate::term::drift::list::DriftAspect;
 
 /// Maximum wait for the other scopes after one scope has the device.
 const OTHERS_WAIT_MAX: Duration = Duration::from_secs(1);

@@ -9,7 +9,7 @@ use super::hub_search::unread_hub;
 use super::priority::report_rank;
 use crate::azure::gate::Priority;
 use crate::azure::hubs::presence_in;
-use crate::budget::{ReportRank, Reporter};
+use crate::node::budget::{ReportRank, Reporter};
 use crate::outcome::QueryResult;
 
 impl Verifier {

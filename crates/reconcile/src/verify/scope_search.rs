@@ -10,8 +10,8 @@ use super::Verifier;
 use super::absence::Check;
 use super::scopes::Candidate;
 use crate::azure::gate::Priority;
-use crate::directory::served_scope;
 use crate::ids::scan::ScanFreshness;
+use crate::node::directory::served_scope;
 use crate::outcome::{FailureCause, Finding, QueryError, QueryResult, Verification};
 
 /// Scopes that do not respond must not delay a report beyond its deadline.

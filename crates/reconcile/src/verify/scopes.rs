@@ -11,9 +11,9 @@ use berth_core::{
 use super::Verifier;
 use super::device::{VERIFY_WAIT_MAX, drift_class};
 use crate::azure::gate::Priority;
-use crate::directory::{directory_side, dps_address, feature_level};
-use crate::drift::list::DriftAspect;
+use crate::node::directory::{directory_side, dps_address, feature_level};
 use crate::outcome::{FailureCause, Finding, QueryError, QueryResult, Verification};
+use crate::term::drift::list::DriftAspect;
 
 /// A registration that may belong to a device of another scope.
 #[derive(Clone, Copy)]

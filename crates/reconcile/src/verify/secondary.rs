@@ -9,10 +9,10 @@ use berth_core::{DeviceId, Epoch, Hub, Mapping, Status};
 
 use super::Verifier;
 use crate::azure::gate::Priority;
-use crate::directory::directory_side;
-use crate::drift::list::DriftAspect;
 use crate::ids::DeviceQuery;
+use crate::node::directory::directory_side;
 use crate::outcome::{Finding, Proof, QueryError, QueryResult, Verification};
+use crate::term::drift::list::DriftAspect;
 
 impl Verifier {
     /// Checks whether `hub` has an identity of a device that is not mapped to it, and lists it as `class`.

@@ -12,9 +12,9 @@ use berth_core::{Assign, Command, DeviceId, Epoch, EvidenceSource, Origin, Preco
 
 use super::Verifier;
 use super::device::Subject;
-use crate::drift::list::{DRIFTS_MAX, DriftAspect};
 use crate::ids::DeviceQuery;
 use crate::outcome::{Finding, QueryError, Verification};
+use crate::term::drift::list::{DRIFTS_MAX, DriftAspect};
 
 /// A query and the assignment that resulted from it.
 struct PendingRepair {

@@ -14,9 +14,9 @@ use super::absence::{Check, membership};
 use super::hub_search::Presences;
 use super::priority::priority_of;
 use crate::azure::gate::Priority;
-use crate::directory::{directory_side, feature_level};
-use crate::drift::list::{DriftAspect, is_second_identity};
+use crate::node::directory::{directory_side, feature_level};
 use crate::outcome::{FailureCause, Finding, Proof, QueryError, QueryResult, Verification};
+use crate::term::drift::list::{DriftAspect, is_second_identity};
 
 impl Verifier {
     /// Records the move of a member, and lists any other difference as drift.

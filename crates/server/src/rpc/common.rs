@@ -17,14 +17,14 @@ use super::Api;
 
 /// The fields common to all write requests.
 #[derive(Debug, Clone)]
-pub(super) struct WriteContext {
+pub(crate) struct WriteContext {
     envelope: Envelope,
     actor: String,
     validate_only: bool,
 }
 
 impl WriteContext {
-    pub(super) fn parse(
+    pub(crate) fn parse(
         actor: String,
         request_id: &str,
         reason: &str,
@@ -34,19 +34,19 @@ impl WriteContext {
         Ok(Self { envelope: Envelope::from_fields(request_id, reason)?, actor, validate_only })
     }
 
-    pub(super) fn request_id(&self) -> Option<RequestId> {
+    pub(crate) fn request_id(&self) -> Option<RequestId> {
         self.envelope.request_id
     }
 
-    pub(super) fn validate_only(&self) -> bool {
+    pub(crate) fn validate_only(&self) -> bool {
         self.validate_only
     }
 
-    pub(super) fn actor(&self) -> &str {
+    pub(crate) fn actor(&self) -> &str {
         &self.actor
     }
 
-    pub(super) fn reason(&self) -> &str {
+    pub(crate) fn reason(&self) -> &str {
         &self.envelope.reason
     }
 
@@ -55,7 +55,7 @@ impl WriteContext {
         Proposal { request_id: None, ..self.proposal(command) }
     }
 
-    pub(super) fn proposal(&self, command: Command) -> Proposal {
+    pub(crate) fn proposal(&self, command: Command) -> Proposal {
         Proposal {
             request_id: self.envelope.request_id,
             // The decoder computes it from the command's bytes.
@@ -74,7 +74,7 @@ pub(super) fn request_actor<T>(request: &Request<T>) -> String {
 
 impl Api {
     /// Builds the response header of a read.
-    pub(super) fn header(&self, fresh: &FreshSnapshot) -> ResponseHeader {
+    pub(crate) fn header(&self, fresh: &FreshSnapshot) -> ResponseHeader {
         let role = match fresh.role {
             Role::Leader => NodeRole::Leader,
             Role::Follower => NodeRole::Follower,
@@ -101,7 +101,7 @@ impl Api {
     }
 
     /// Builds the response header of a write. Only the leader writes, so the age is zero.
-    pub(super) fn write_header(&self, revision: Revision) -> ResponseHeader {
+    pub(crate) fn write_header(&self, revision: Revision) -> ResponseHeader {
         self.header_at(&self.directory.newest(), revision, Duration::ZERO, NodeRole::Leader)
     }
 
@@ -123,7 +123,7 @@ impl Api {
     }
 
     /// Proposes `command`, or performs a dry run if `validate_only` is set.
-    pub(super) async fn execute(
+    pub(crate) async fn execute(
         &self,
         write: &WriteContext,
         command: Command,
@@ -139,7 +139,7 @@ impl Api {
 }
 
 /// Logs an outcome that does not match its command. This indicates a bug.
-pub(super) fn unexpected_outcome(outcome: &Outcome) -> ApiError {
+pub(crate) fn unexpected_outcome(outcome: &Outcome) -> ApiError {
     let correlation_id = berth_host::new_uuid().to_string();
     tracing::error!(%correlation_id, ?outcome, "unexpected outcome for the proposed command");
     ApiError::Internal { correlation_id }

@@ -196,7 +196,7 @@ fn parse_batch(request: &BatchAssignRequest) -> Result<Vec<berth_core::Assign>, 
 }
 
 /// Rejects an empty or oversized batch before it is encoded, with the same error as `decide`.
-pub(super) fn check_batch_size(count: usize) -> Result<(), ApiError> {
+pub(crate) fn check_batch_size(count: usize) -> Result<(), ApiError> {
     let max = berth_core::BATCH_DEVICES_MAX;
     if count == 0 || count > max {
         return Err(berth_core::Rejection::BatchSize { count: count as u64, max: max as u64 }.into());

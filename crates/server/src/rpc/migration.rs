@@ -1,17 +1,8 @@
 //! `MigrationService`: operator commands for migrations. The automatic steps are in `berth_migrate`.
 
-mod activity;
-mod basis;
-mod blocked;
-mod finalized;
 mod members;
 mod moves;
-mod plan;
-mod preflight;
-mod risks;
-mod rollback_plan;
 mod stage;
-mod traffic;
 mod watch;
 
 use berth_consensus::directory::data_loss;
@@ -21,24 +12,22 @@ use berth_core::{
     WaveNo,
 };
 use berth_edge::audit;
-use berth_edge::listener::Allowance;
-use berth_edge::listener::StreamActivity;
-use berth_proto::PlanToken;
+use berth_edge::listener::{Allowance, StreamActivity};
 use berth_proto::convert::{
     Consistency, evacuation_from, migration_message, migration_name, migration_no, migration_spec_from,
     phase_from, step_from,
 };
 use berth_proto::error::ApiError;
 use berth_proto::internal::MigrationActivity;
-use berth_proto::v1;
+use berth_proto::{PlanToken, v1};
 use berth_store::machine::{Snapshot, ViewQuery};
 use futures_util::StreamExt;
 use tonic::{Request, Response, Status, Streaming};
 
-pub(super) use self::finalized::FinalizedCounts;
 use super::Api;
 use super::common::{WriteContext, request_actor, unexpected_outcome};
 use super::import::chunk_request_id;
+use crate::plan::{basis, traffic};
 
 const PAGE_SIZE_DEFAULT: u32 = 50;
 /// Low, because each migration includes its history and the response size is limited.
@@ -371,7 +360,7 @@ impl Api {
     }
 
     /// Rejects a migration whose target lacks capacity, before anything is written.
-    async fn check_capacity(&self, spec: &MigrationSpec) -> Result<(), ApiError> {
+    pub(crate) async fn check_capacity(&self, spec: &MigrationSpec) -> Result<(), ApiError> {
         let fresh = self.directory.barrier().await?;
         let checked = fresh.snapshot.view(TargetCapacityCheck(spec)).map_err(|damage| data_loss(&damage))?;
         checked.map_err(ApiError::from)
@@ -389,7 +378,7 @@ impl ViewQuery for TargetCapacityCheck<'_> {
     }
 }
 
-pub(super) fn parse_migration_name(name: &str) -> Result<MigrationNo, ApiError> {
+pub(crate) fn parse_migration_name(name: &str) -> Result<MigrationNo, ApiError> {
     let no = migration_no(name).map_err(|problem| ApiError::invalid("name", problem))?;
     audit::note_object(migration_name(no), serde_json::Value::Null);
     Ok(no)
@@ -400,6 +389,6 @@ fn find_migration(snapshot: &Snapshot, no: MigrationNo) -> Option<v1::Migration>
     snapshot.migrations().get(no).map(|migration| migration_message(snapshot.topology(), migration))
 }
 
-pub(super) fn unknown_migration(no: MigrationNo) -> ApiError {
+pub(crate) fn unknown_migration(no: MigrationNo) -> ApiError {
     Rejection::Unknown { kind: ObjectKind::Migration, name: no.to_string() }.into()
 }

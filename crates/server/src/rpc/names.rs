@@ -85,7 +85,7 @@ impl DeviceKey {
     }
 }
 
-pub(super) fn find_mapping(snapshot: &Snapshot, device: &DeviceId) -> Result<Option<Mapping>, ApiError> {
+pub(crate) fn find_mapping(snapshot: &Snapshot, device: &DeviceId) -> Result<Option<Mapping>, ApiError> {
     snapshot.device(device).map_err(|damage| data_loss(&damage))
 }
 
@@ -108,12 +108,12 @@ pub(super) fn negative(mapping: Option<&Mapping>) -> Option<(NegativeKind, Durat
     }
 }
 
-pub(super) fn hub_no(snapshot: &Snapshot, name: &HubName) -> Result<HubNo, ApiError> {
+pub(crate) fn hub_no(snapshot: &Snapshot, name: &HubName) -> Result<HubNo, ApiError> {
     let hub = snapshot.topology().resolve_hub(name);
     hub.map(|hub| hub.no).ok_or_else(|| unknown(ObjectKind::Hub, name))
 }
 
-pub(super) fn stamp_no(snapshot: &Snapshot, name: &StampName) -> Result<StampNo, ApiError> {
+pub(crate) fn stamp_no(snapshot: &Snapshot, name: &StampName) -> Result<StampNo, ApiError> {
     let stamp = snapshot.topology().stamp_named(name);
     stamp.map(|stamp| stamp.no).ok_or_else(|| unknown(ObjectKind::Stamp, name))
 }
@@ -124,7 +124,7 @@ pub(super) fn scope_no(snapshot: &Snapshot, name: &ScopeName) -> Result<ScopeNo,
 }
 
 /// Returns the "not found" error for a topology object.
-pub(super) fn unknown(kind: ObjectKind, name: impl ToString) -> ApiError {
+pub(crate) fn unknown(kind: ObjectKind, name: impl ToString) -> ApiError {
     Rejection::Unknown { kind, name: redact(&name.to_string()).to_owned() }.into()
 }
 

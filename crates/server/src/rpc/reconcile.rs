@@ -25,9 +25,9 @@ use tonic::{Request, Response, Status};
 
 use super::common::request_actor;
 use super::names::{self, find_mapping};
-use super::observations::describe_scopes;
 use super::topology::pages::{page, page_size};
 use super::{Api, parse_device_id};
+use crate::diagnose::observations::describe_scopes;
 
 /// Default and maximum page size.
 const DRIFT_PAGE_SIZES: (u32, u32) = (100, 1_000);
@@ -119,16 +119,16 @@ impl Api {
 
 impl Api {
     /// Performs a linearizable read, and fails unless this node is the leader.
-    pub(super) async fn leader_read(&self) -> Result<FreshSnapshot, ApiError> {
+    pub(crate) async fn leader_read(&self) -> Result<FreshSnapshot, ApiError> {
         let fresh = self.directory.barrier().await?;
         if fresh.role == Role::Leader { Ok(fresh) } else { Err(self.not_leader()) }
     }
 
-    pub(super) fn leader(&self) -> Result<Arc<Leader>, ApiError> {
+    pub(crate) fn leader(&self) -> Result<Arc<Leader>, ApiError> {
         self.reconciler.leader().ok_or_else(|| self.not_leader())
     }
 
-    pub(super) fn not_leader(&self) -> ApiError {
+    pub(crate) fn not_leader(&self) -> ApiError {
         let node_id = self.directory.node().id;
         ApiError::NotLeader { leader: self.directory.leader().filter(|leader| leader.node_id != node_id) }
     }
@@ -387,7 +387,7 @@ pub(super) fn optional_hub(snapshot: &Snapshot, name: &str) -> Result<Option<Hub
 }
 
 /// Resolves a scope filter. An empty name means no filter.
-pub(super) fn optional_scope(snapshot: &Snapshot, name: &str) -> Result<Option<ScopeNo>, ApiError> {
+pub(crate) fn optional_scope(snapshot: &Snapshot, name: &str) -> Result<Option<ScopeNo>, ApiError> {
     if name.is_empty() {
         return Ok(None);
     }
@@ -448,6 +448,6 @@ fn base_record(device: &DeviceId, has_mapping: bool, drift: &Drift) -> v1::Drift
     }
 }
 
-pub(super) fn timestamp(ms: u64) -> prost_types::Timestamp {
+pub(crate) fn timestamp(ms: u64) -> prost_types::Timestamp {
     berth_proto::convert::time_message(berth_core::Timestamp(ms))
 }

@@ -1,7 +1,7 @@
 //! `TopologyService`: stamps, hubs, scopes, routes and their capacity.
 
 mod capacity;
-pub(super) mod pages;
+pub mod pages;
 mod stored;
 
 use std::collections::BTreeMap;

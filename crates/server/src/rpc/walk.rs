@@ -15,7 +15,7 @@ const STEP_PAGES: u32 = 500;
 const GROUPS_MAX: usize = 1_000_000;
 
 /// Calls `visit` for each device on the scan pool, and returns the final state. Dropping the future stops the walk.
-pub(super) async fn visit_devices<S, F>(
+pub(crate) async fn visit_devices<S, F>(
     snapshot: &Snapshot,
     mut state: S,
     mut visit: F,
@@ -38,7 +38,7 @@ where
 }
 
 /// Counts the devices by `key`, such as hub and label set. Skips a device whose key is `None`.
-pub(super) async fn count_devices<K: Ord + Hash + Send + 'static>(
+pub(crate) async fn count_devices<K: Ord + Hash + Send + 'static>(
     snapshot: &Snapshot,
     key: impl Fn(&Snapshot, &Mapping) -> Option<K> + Send + 'static,
 ) -> Result<BTreeMap<K, u64>, ApiError> {

@@ -22,9 +22,9 @@ use tempfile::TempDir;
 use uuid::Uuid;
 
 use super::final_check::FinalCheck;
-use crate::azure::authority::Authority;
-use crate::budget::Quotas;
+use crate::azure::api::Authority;
 use crate::node::NodeContext;
+use crate::node::budget::Quotas;
 use crate::reconciler::Reconciler;
 
 const HUBS: [&str; 2] = ["hub-1.azure-devices.net", "hub-2.azure-devices.net"];

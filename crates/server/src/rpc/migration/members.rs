@@ -14,8 +14,8 @@ use berth_reconcile::{has_dps, missing_dps_reason};
 use berth_store::machine::{RowDamage, Snapshot};
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::blocked::{QUEUED, is_pending, is_queued};
 use super::{parse_migration_name, unknown_migration};
+use crate::diagnose::blocked::{QUEUED, is_pending, is_queued};
 use crate::rpc::Api;
 use crate::rpc::list::parse_token;
 use crate::rpc::scan::ScanCursor;

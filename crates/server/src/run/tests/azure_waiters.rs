@@ -8,22 +8,21 @@ use std::time::{Duration, Instant};
 use berth_core::reconcile::ObservedRegistration;
 use berth_core::{DeviceId, Epoch, RegistrationId, Scope};
 use berth_proto::error::ApiError;
-use berth_proto::internal as peer;
-use berth_proto::v1;
 use berth_proto::v1::device_service_client::DeviceServiceClient;
 use berth_proto::v1::lookup_service_client::LookupServiceClient;
 use berth_proto::v1::topology_service_client::TopologyServiceClient;
+use berth_proto::{internal as peer, v1};
 use berth_reconcile::{Authority, AuthorityError, FailureCause, Finding, Reconciler, Verification};
 use futures_util::future::BoxFuture;
 use tempfile::TempDir;
 use tokio::sync::watch;
 use tonic::Code;
 
+use super::checked::CheckedNode;
 use super::{HUBS, until};
 use crate::config::{Config, Settings};
 use crate::rpc::Api;
-use crate::run::{Dependencies, Node};
-use super::checked::CheckedNode;
+use crate::run::Dependencies;
 
 /// The reconciler's limit on waiting calls.
 const WAITING_MAX: usize = 2_048;

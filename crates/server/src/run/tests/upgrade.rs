@@ -81,9 +81,10 @@ async fn level_rises_after_last_upgrade_and_rejects_old_builds() {
 async fn new_cluster_starts_at_newest_level() {
     let dir = tempfile::tempdir().unwrap();
     let machine = MachineOptions { feature_level: NEW, ..MachineOptions::default() };
-    let node = CheckedNode::start(single_node_config(&dir), Dependencies { machine, ..Dependencies::default() })
-        .await
-        .unwrap();
+    let node =
+        CheckedNode::start(single_node_config(&dir), Dependencies { machine, ..Dependencies::default() })
+            .await
+            .unwrap();
     until("the cluster is initialized", || node.machine.feature_levels().active == NEW).await;
     node.shutdown().await;
 }

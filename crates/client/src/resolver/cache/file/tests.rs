@@ -8,7 +8,7 @@ use tokio::time::Instant;
 use super::*;
 use crate::resolver::cache::{LastKnownCache, ReadContext};
 use crate::resolver::{LastKnownOptions, NoHub, Resolved, Source};
-use crate::session::ReadPosition;
+use crate::transport::session::ReadPosition;
 
 fn found(device: &str, hub: u64, epoch: u64) -> Resolved {
     Resolved {

@@ -15,9 +15,7 @@ use serde_json::{Value, from_value, json};
 
 use super::case::{Case, Dps, Fault, HUBS, Hub, Identity, Record, SCOPES};
 use super::clock::ManualClock;
-use crate::azure::authority::{
-    Authority, AuthorityFuture, EnrollmentRecord, RegistrationRecord, observe_identity,
-};
+use crate::azure::api::{Authority, AuthorityFuture, EnrollmentRecord, RegistrationRecord, observe_identity};
 use crate::azure::errors::AuthorityError;
 use crate::azure::listing::{Cursor, EnrollmentRow, Listing};
 use crate::outcome::HubRefusal;

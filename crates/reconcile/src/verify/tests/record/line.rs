@@ -3,8 +3,8 @@
 use berth_core::reconcile::{Conclusion, Drift};
 use berth_core::{DeviceId, Hub, Mapping, Topology};
 
-use crate::drift::list::{DriftAspect, DriftEntry};
 use crate::outcome::{Finding, Proof, Verification};
+use crate::term::drift::list::{DriftAspect, DriftEntry};
 
 pub(super) const LEGEND: &str = "\
 SITUATION, DEVIATIONS: reads | write | drift list | answer

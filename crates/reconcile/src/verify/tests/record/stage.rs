@@ -1,26 +1,22 @@
 //! Runs cases on one node. Each case gets a new device, and a leader without any memory.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use berth_consensus::raft::Clock;
 use berth_core::reconcile::{Drift, DriftClass, DriftSide, VerifyTrigger};
 use berth_core::{DeviceId, Hub, Scope, Status, Timestamp, Topology};
-use futures_util::future::BoxFuture;
-use parking_lot::Mutex;
-use tokio::time::Instant;
 
 use super::azure::{Script, ScriptedAzure};
 use super::case::{B, Budget, C, Case, HUBS, Listed, Mapped, SCOPES, Trigger};
 use super::clock::ManualClock;
 use super::{directory, line};
 use crate::azure::gate::{Gate, Priority};
-use crate::directory::directory_side;
-use crate::drift::list::DriftAspect;
 use crate::leader::Leader;
-use crate::placements::Arrival;
+use crate::node::directory::directory_side;
 use crate::reconciler::Reconciler;
+use crate::term::drift::list::DriftAspect;
+use crate::term::placements::Arrival;
 use crate::verify::scopes::Candidate;
 use crate::verify::tests::bed::VerifierBed;
 

@@ -1,0 +1,229 @@
+//! Probes hubs, and reads the members of a move there.
+//!
+//! Both prefer twins. A twin shows the identity's status, and a hub allows sixty times as many twin reads as registry reads.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use berth_azure::hub::Twin;
+use berth_core::hop::Health;
+use berth_core::migration::Migration;
+use berth_core::reconcile::ObservedIdentity;
+use berth_core::{DeviceId, Hub, HubNo, Topology};
+use berth_store::machine::Snapshot;
+use tokio::sync::Mutex;
+
+use crate::azure::api::twin_identity;
+use crate::azure::gate::Priority;
+use crate::azure::hubs::HubProbe;
+use crate::outcome::{FailureCause, QueryError, QueryResult};
+use crate::term::Term;
+
+const PROBE_INTERVAL: Duration = Duration::from_secs(30);
+/// The interval while Berth deletes the records that name a hub.
+const LOST_PROBE_INTERVAL: Duration = Duration::from_secs(2);
+/// Time limit for a probe. A slow hub must not count as down.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(10);
+
+#[derive(Clone)]
+pub struct HubHealth {
+    term: Arc<Term>,
+    hubs: Arc<parking_lot::Mutex<BTreeMap<HubNo, ProbedHub>>>,
+}
+
+#[derive(Debug, Default)]
+struct ProbedHub {
+    last: HubProbe,
+    /// The number of probes in a row that found the hub down or out of messages.
+    failures: u32,
+    /// The number of probes that have found the credential refused since it last worked.
+    refusals: u32,
+    /// The monotonic time at which the next probe is due.
+    due: Duration,
+    /// The monotonic time at which the last completed probe began.
+    began_at: Duration,
+    /// A running probe holds this lock.
+    probing: Arc<Mutex<()>>,
+}
+
+impl HubHealth {
+    pub(crate) fn new(term: Arc<Term>) -> Self {
+        Self { term, hubs: Arc::default() }
+    }
+
+    /// Returns a hub's health according to the topology and the last probe.
+    pub fn of(&self, topology: &Topology, no: HubNo) -> Health {
+        match self.responds(no) {
+            Some(false) => Health::Unresponsive,
+            _ if topology.hub(no).is_some_and(|hub| topology.is_offline(hub)) => Health::Offline,
+            Some(true) if self.last_probe(no).is_out_of_messages => Health::OutOfMessages,
+            Some(true) => Health::Up,
+            None => Health::Unknown,
+        }
+    }
+
+    /// See [`berth_core::member_check::KnownHub::is_lost`].
+    pub fn is_lost(&self, snapshot: &Snapshot, hub: &Hub, migration: Option<&Migration>) -> bool {
+        snapshot.migrations().is_declared_lost(snapshot.topology(), hub, migration)
+            && self.responds(hub.no) != Some(true)
+    }
+
+    /// See [`berth_core::member_check::KnownHub::has_returned`].
+    pub fn has_returned(&self, topology: &Topology, hub: &Hub, migration: &Migration) -> bool {
+        let was_unreadable =
+            migration.head.unreadable_hubs.as_ref().is_some_and(|hubs| hubs.contains(&hub.no));
+        migration.spec.declares_lost(topology, hub) && was_unreadable && self.is_readable(hub.no)
+    }
+
+    /// Waits until a probe of a lost hub has begun after `since`. Also starts further probes, without waiting for them.
+    pub async fn probe_lost(&self, hub: &Hub, since: Duration) {
+        let began_at = || self.hubs.lock().entry(hub.no).or_default().began_at;
+        // The first wait may join an earlier probe.
+        for _ in 0..2 {
+            if began_at() <= since {
+                self.probe(hub).await;
+            }
+        }
+        if self.term.clock.monotonic() > began_at() + LOST_PROBE_INTERVAL {
+            self.start_probe(hub);
+        }
+    }
+
+    fn responds(&self, no: HubNo) -> Option<bool> {
+        self.last_probe(no).responds
+    }
+
+    /// Returns true if the last probe could read a twin or the registry.
+    pub fn is_readable(&self, no: HubNo) -> bool {
+        self.last_probe(no).is_readable
+    }
+
+    fn last_probe(&self, no: HubNo) -> HubProbe {
+        self.hubs.lock().get(&no).map(|hub| hub.last).unwrap_or_default()
+    }
+
+    pub(crate) fn failed_probes(&self, no: HubNo) -> u32 {
+        self.hubs.lock().get(&no).map_or(0, |hub| hub.failures)
+    }
+
+    pub(crate) fn refused_probes(&self, no: HubNo) -> u32 {
+        self.hubs.lock().get(&no).map_or(0, |hub| hub.refusals)
+    }
+
+    pub async fn probe_if_due(&self, hub: &Hub) {
+        let now = self.term.clock.monotonic();
+        let due = self.hubs.lock().entry(hub.no).or_default().due;
+        if now < due {
+            return;
+        }
+        if self.responds(hub.no) == Some(false) && now < due + PROBE_INTERVAL {
+            // The timeouts of a silent hub must not delay other members.
+            self.start_probe(hub);
+        } else {
+            self.probe(hub).await;
+        }
+    }
+
+    /// Waits for a probe. The probe continues if the caller gives up.
+    pub async fn probe(&self, hub: &Hub) {
+        drop(self.start_probe(hub).lock().await);
+    }
+
+    /// Starts a probe unless one is running. Returns the lock that the probe holds.
+    fn start_probe(&self, hub: &Hub) -> Arc<Mutex<()>> {
+        let probing = self.hubs.lock().entry(hub.no).or_default().probing.clone();
+        if let Ok(guard) = probing.clone().try_lock_owned() {
+            let health = self.clone();
+            let hub = hub.clone();
+            self.term.spawn("hub-probe", async move {
+                health.run_probe(&hub).await;
+                drop(guard);
+            });
+        }
+        probing
+    }
+
+    async fn run_probe(&self, hub: &Hub) {
+        if !self.term.is_current() {
+            return;
+        }
+        let began_at = self.term.clock.monotonic();
+        let probe = self
+            .term
+            .clock
+            .timeout(PROBE_TIMEOUT, self.term.azure.probe(hub))
+            .await
+            .unwrap_or(HubProbe::SILENT);
+        let mut hubs = self.hubs.lock();
+        let probed = hubs.entry(hub.no).or_default();
+        probed.last = probe;
+        probed.began_at = began_at;
+        let has_failed = probe.responds == Some(false) || probe.is_out_of_messages;
+        probed.failures = if has_failed { probed.failures.saturating_add(1) } else { 0 };
+        if let Some(is_refused) = probe.refuses_credential {
+            probed.refusals = if is_refused { probed.refusals.saturating_add(1) } else { 0 };
+        }
+        probed.due = self.term.clock.monotonic() + PROBE_INTERVAL;
+    }
+
+    /// Returns `Unknown` if the hub is down. If the hub refuses the read, this fails for a member that must wait, and
+    /// returns `Unknown` for any other device.
+    pub async fn identity_before_move(&self, device: &DeviceId, no: HubNo) -> QueryResult<ObservedIdentity> {
+        Ok(self.twin_before_move(device, no).await?.0)
+    }
+
+    /// Like [`Self::identity_before_move`], but also returns the twin if the hub has shown it.
+    pub async fn twin_before_move(
+        &self,
+        device: &DeviceId,
+        no: HubNo,
+    ) -> QueryResult<(ObservedIdentity, Option<Twin>)> {
+        let hub =
+            self.term.directory.newest().topology().hub(no).cloned().ok_or_else(QueryError::superseded)?;
+        self.probe_if_due(&hub).await;
+        if self.responds(no) == Some(false) && !self.last_probe(no).is_erratic {
+            return Ok((ObservedIdentity::Unknown, None));
+        }
+        match self.read_identity(&hub, device).await {
+            Err(error) if error.cause.is_closed_hub() && !self.requires_identity(device, &hub) => {
+                Ok((ObservedIdentity::Unknown, None))
+            }
+            Err(error) if error.is_from_azure && error.cause == FailureCause::Unavailable => {
+                self.hubs.lock().entry(no).or_default().due = Duration::ZERO;
+                Err(error)
+            }
+            result => result,
+        }
+    }
+
+    async fn read_identity(
+        &self,
+        hub: &Hub,
+        device: &DeviceId,
+    ) -> QueryResult<(ObservedIdentity, Option<Twin>)> {
+        match self.term.azure.twin(hub, device, Priority::Urgent).await {
+            Ok(Some(twin)) => return Ok((twin_identity(&twin), Some(twin))),
+            // A hub may also hide the twin of a disabled device.
+            Ok(None) => {}
+            // The small budget of a registry must not slow a move if the registry is closed too.
+            Err(error) if error.cause.is_closed_hub() && self.is_readable(hub.no) => {}
+            Err(error) => return Err(error),
+        }
+        Ok((self.term.azure.identity(hub, device, Priority::Spare).await?, None))
+    }
+
+    /// Returns true if only the registry can show whether a member may move.
+    pub(crate) fn requires_registry(&self, device: &DeviceId, hub: &Hub) -> bool {
+        self.last_probe(hub.no).refuses_twins && self.requires_identity(device, hub)
+    }
+
+    fn requires_identity(&self, device: &DeviceId, hub: &Hub) -> bool {
+        let snapshot = self.term.directory.newest();
+        let member = snapshot.device(device).ok().flatten().and_then(|mapping| mapping.member);
+        let migration = member.and_then(|member| snapshot.migrations().get(member.migration));
+        migration.is_some_and(|migration| {
+            snapshot.migrations().requires_identities(snapshot.topology(), hub, migration)
+        })
+    }
+}

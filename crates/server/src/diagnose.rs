@@ -1,0 +1,7 @@
+//! Explains the state of devices and migrations, and resolves drift. The handlers in `rpc` call it.
+
+mod activity;
+pub(crate) mod blocked;
+pub(crate) mod finalized;
+pub(crate) mod observations;
+mod resolve;

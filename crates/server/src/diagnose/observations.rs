@@ -1,0 +1,219 @@
+//! `ObservationService`: what the leader has seen in Azure.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use berth_core::member_check::{Hindrance, MoveState};
+use berth_core::reachability::{Facts, PendingMove};
+use berth_core::risk::{Affected, Risk, RiskKind};
+use berth_core::{DeviceId, HubName, Mapping, ObjectKind, ScopeNo, Timestamp, Topology};
+use berth_io::shell;
+use berth_proto::convert::{risk_message, time_message};
+use berth_proto::error::ApiError;
+use berth_proto::v1;
+use berth_reconcile::{DRIFTS_MAX, DriftAspect, Term, has_dps, stranded_by, sweep_gaps};
+use berth_store::machine::Snapshot;
+use tonic::{Request, Response, Status};
+
+use crate::rpc::migration::{parse_migration_name, unknown_migration};
+use crate::rpc::names::{self, find_mapping};
+use crate::rpc::reconcile::{optional_scope, timestamp};
+use crate::rpc::{Api, parse_device_id};
+
+/// Maximum pairs of scopes in a response.
+const PAIRS_MAX: usize = 16;
+const LINKS_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The handlers of `ObservationService`.
+impl Api {
+    pub(crate) async fn get_observations(
+        &self,
+        request: Request<v1::GetObservationsRequest>,
+    ) -> Result<Response<v1::GetObservationsResponse>, Status> {
+        let name = request.into_inner().migration;
+        let fresh = self.leader_read().await?;
+        let leader = self.leader()?;
+        let mut response = v1::GetObservationsResponse::default();
+        let findings = if name.is_empty() {
+            let gaps = sweep_gaps(&leader.term, fresh.snapshot.topology());
+            [gaps, self.migrator.group_warnings().await, other_scopes(&leader.term, &fresh.snapshot)].concat()
+        } else {
+            let no = parse_migration_name(&name)?;
+            let migration = fresh.snapshot.migrations().get(no).ok_or_else(|| unknown_migration(no))?;
+            (response.canaries_arrived, response.canaries_connected) =
+                self.migrator.canaries(&fresh.snapshot, migration);
+            let retired = migration.retired();
+            response.retired = retired.total;
+            response.retired_pending = retired.pending;
+            response.retired_skipped = retired.skipped;
+            if let Some(history) = self.migrator.arrivals(no) {
+                response.arrival_samples = history.samples.iter().map(sample_message).collect();
+                response.watched_since = history.samples.first().map(|(at, _)| time_message(*at));
+                response.last_arrival = history.last_arrival.map(time_message);
+                response.stalled = history.is_stalled;
+            }
+            response.blocker = self.migrator.blocker(&fresh.snapshot, migration).await.map(risk_message);
+            self.migrator.findings(&fresh.snapshot, migration).await
+        };
+        if let Some(sweep) = self.reconciler.latest_sweep() {
+            response.sweep_began = Some(timestamp(sweep.started_ms));
+            response.sweep_hubs_changed = sweep.hubs_changed;
+        }
+        let swept = leader.term.swept.lock();
+
+        response.header = Some(self.header(&fresh));
+        response.last_sweep = swept.ended_ms.map(timestamp);
+        response.suggested_changes = swept.suggested_changes;
+        response.findings = findings.into_iter().map(risk_message).collect();
+        Ok(Response::new(response))
+    }
+
+    pub(crate) async fn explain_device(
+        &self,
+        request: Request<v1::ExplainDeviceRequest>,
+    ) -> Result<Response<v1::ExplainDeviceResponse>, Status> {
+        let device = parse_device_id(&request.into_inner().device_id)?;
+        let fresh = self.leader_read().await?;
+        let diagnosis = self.device_facts(&fresh.snapshot, &device).await?.diagnose();
+        let mut response = v1::ExplainDeviceResponse::default();
+        response.header = Some(self.header(&fresh));
+        diagnosis.kind.clone_into(&mut response.kind);
+        response.summary = diagnosis.summary;
+        response.next_step = diagnosis.next_step;
+        Ok(Response::new(response))
+    }
+
+    pub(crate) async fn get_links(
+        &self,
+        request: Request<v1::GetLinksRequest>,
+    ) -> Result<Response<v1::GetLinksResponse>, Status> {
+        let request = request.into_inner();
+        let fresh = self.leader_read().await?;
+        let scope = optional_scope(&fresh.snapshot, &request.scope)?
+            .and_then(|no| fresh.snapshot.topology().scope(no));
+        let scope = scope.ok_or_else(|| ApiError::invalid("scope", "is missing"))?;
+        let term = &self.leader()?.term;
+        self.doctor.learn_links(term, scope, term.clock.instant() + LINKS_TIMEOUT).await;
+        let hubs = Vec::from_iter(request.hubs.iter().filter_map(|hub| HubName::parse(hub).ok()));
+        let mut response = v1::GetLinksResponse::default();
+        response.header = Some(self.header(&fresh));
+        response.names = term.links(scope.no).links;
+        response
+            .names
+            .retain(|link| HubName::parse(link).is_ok_and(|link| hubs.iter().any(|hub| hub.same_hub(&link))));
+        Ok(Response::new(response))
+    }
+}
+
+impl Api {
+    async fn device_facts(&self, snapshot: &Snapshot, device: &DeviceId) -> Result<Facts, ApiError> {
+        let leader = self.leader()?;
+        let mapping =
+            find_mapping(snapshot, device)?.ok_or_else(|| names::unknown(ObjectKind::Device, device))?;
+        let blocker = self.member_blocker(snapshot, device, &mapping).await;
+        let hub = mapping.hub.and_then(|no| snapshot.topology().hub(no));
+        let mut drifts = leader.term.drifts.of_device(device).into_iter();
+        let drift = drifts.find(|(aspect, _)| {
+            matches!(aspect, DriftAspect::Main | DriftAspect::OtherScope | DriftAspect::DisabledEnrollment)
+        });
+        let switched_by = if snapshot.migrations().is_unreachable(&mapping) {
+            mapping.member.map(|member| member.migration)
+        } else {
+            // Azure may show a former member at a third hub.
+            let is_located = drift.as_ref().is_some_and(|(_, entry)| entry.drift.is_elsewhere());
+            if is_located { None } else { stranded_by(snapshot, &mapping) }
+        };
+        Ok(Facts {
+            operand: shell::operand(device.as_str()),
+            status: mapping.status,
+            is_retired: mapping.is_retired(),
+            has_dps: has_dps(snapshot, device, &mapping),
+            hub: hub.map(|hub| hub.name.clone()),
+            health: hub.map(|hub| leader.health.of(snapshot.topology(), hub.no)).unwrap_or_default(),
+            is_dps_failing: mapping.scope.and_then(|no| leader.term.azure.dps_failures.of(no)).is_some(),
+            rival: drift.as_ref().and_then(|(_, entry)| entry.rival.clone()),
+            drift: drift.map(|(_, entry)| entry.drift),
+            registration_failure: leader.term.cache.registration_failure(device),
+            sighting: leader.sightings.get(device, mapping.epoch),
+            switched_by,
+            blocker,
+            pending_move: self.pending_move(snapshot, device, &mapping),
+        })
+    }
+
+    fn pending_move(&self, snapshot: &Snapshot, device: &DeviceId, mapping: &Mapping) -> Option<PendingMove> {
+        let member = mapping.member?;
+        let is_undone = snapshot.migrations().get(member.migration)?.head.phase.is_undone();
+        let destination = match MoveState::pending(snapshot.migrations(), mapping) {
+            Some(state) => state.arrival_hub(),
+            // Its wave has not started.
+            None if !member.is_settled && !is_undone => member.target,
+            None => return None,
+        };
+        let reason = self.migrator.blocked_reasons(&[(device.clone(), mapping.epoch)]).pop().flatten();
+        Some(PendingMove {
+            migration: member.migration,
+            destination: snapshot.topology().hub(destination)?.name.clone(),
+            reason: reason.map(|reason| reason.to_string()),
+        })
+    }
+
+    async fn member_blocker(
+        &self,
+        snapshot: &Snapshot,
+        device: &DeviceId,
+        mapping: &Mapping,
+    ) -> Option<String> {
+        let member = mapping.member?;
+        let reason = self.migrator.blocked_reasons(&[(device.clone(), mapping.epoch)]).pop().flatten();
+        if let Some(reason) = reason.filter(|reason| !Hindrance::is_transient(reason.kind)) {
+            return Some(reason.to_string());
+        }
+        if member.is_instructed {
+            return None;
+        }
+        // In a large move, the leader finds a blocked group long before it has checked each member.
+        let blocker = self.migrator.blocker(snapshot, snapshot.migrations().get(member.migration)?).await?;
+        match &blocker.commands[..] {
+            [command] => Some(format!("{}; run `{command}`", blocker.text)),
+            _ => Some(format!("{}; see `berth migrate status {}`", blocker.text, member.migration)),
+        }
+    }
+}
+
+fn sample_message(&(at, confirmed): &(Timestamp, u64)) -> v1::ArrivalSample {
+    let mut sample = v1::ArrivalSample::default();
+    sample.time = Some(time_message(at));
+    sample.confirmed = confirmed;
+    sample
+}
+
+/// Groups the devices whose newest registration is in another scope by their two scopes.
+fn other_scopes(term: &Term, snapshot: &Snapshot) -> Vec<Risk> {
+    let mut pairs = BTreeMap::<_, Affected>::new();
+    for ((device, aspect), entry) in
+        term.drifts.page(None, DRIFTS_MAX, |entry| entry.registration.is_some()).drifts
+    {
+        if let (DriftAspect::OtherScope, Ok(Some(mapping))) = (aspect, snapshot.device(&device)) {
+            let affected = pairs.entry((mapping.scope, entry.scope)).or_default();
+            affected.devices += 1;
+            affected.examples.push(device);
+        }
+    }
+    let risks = pairs.into_iter().take(PAIRS_MAX).map(|((ours, theirs), affected)| {
+        let problem = describe_scopes(snapshot.topology(), ours, theirs);
+        let advice = format!(
+            "{problem}; if that is the same device, run `berth reconcile resolve` with its ID and --adopt"
+        );
+        Affected { advice: Some(advice), ..affected }.into_risk(RiskKind::OtherScope)
+    });
+    risks.collect()
+}
+
+pub(crate) fn describe_scopes(topology: &Topology, ours: Option<ScopeNo>, theirs: Option<ScopeNo>) -> String {
+    let name = |no: Option<ScopeNo>| {
+        no.and_then(|no| topology.scope(no))
+            .map_or("no scope".to_owned(), |scope| format!("scope {}", scope.name))
+    };
+    format!("the mapping has {}, but the newest registration is in {}", name(ours), name(theirs))
+}

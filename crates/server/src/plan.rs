@@ -1,0 +1,10 @@
+//! Plans migrations, rollbacks and balances, and finds their risks. The handlers in `rpc` call it.
+
+mod assess;
+mod balance;
+pub(crate) mod basis;
+pub(crate) mod migration;
+pub(crate) mod preflight;
+mod risks;
+mod rollback;
+pub(crate) mod traffic;
