@@ -22,7 +22,7 @@ use berth_core::reconcile::{ObservedIdentity, ObservedRegistration};
 use berth_proto::error::ApiError;
 use berth_proto::v1;
 use berth_proto::v1::{DriftClass, HubObservation, NegativeKind, ReportFinding};
-use berth_reconcile::AuthorityError;
+use berth_reconcile::AzureApiError;
 use tonic::Code;
 
 use crate::{HUB_1, HUB_2, HUB_3, apply, assignment};
@@ -56,13 +56,13 @@ async fn stale_harmless_or_invalid_reports_query_nothing() {
     let unknown = v1::ReportRequest { observation: 99, ..bed.request("d-1", HUB_2, new) };
     assert_eq!(bed.server.lookups.report(unknown).await.unwrap_err().code(), Code::InvalidArgument);
     // The mock gives no access to the records of other scopes, so every reading is exempt.
-    bed.authority.set_hub_credentials(false);
+    bed.azure_api.set_hub_credentials(false);
     let epoch = bed.server.assign("unscoped", HUB_1).await.epoch;
     let unscoped = bed.report("unscoped", HUB_1, epoch, HubObservation::NotFound).await.unwrap();
     assert_eq!((unscoped.finding(), hub_of(&unscoped)), (ReportFinding::NotVerified, HUB_1));
     assert!(unscoped.problem.contains("scope"), "{}", unscoped.problem);
     assert_eq!(unscoped.retry_after, None, "a retry cannot succeed");
-    assert_eq!(bed.authority.calls(), 0);
+    assert_eq!(bed.azure_api.calls(), 0);
     bed.stop().await;
 }
 
@@ -70,9 +70,9 @@ async fn stale_harmless_or_invalid_reports_query_nothing() {
 async fn concurrent_reports_share_one_query() {
     let mut bed = MockAzureBed::start().await;
     let epoch = bed.enroll("d-1", HUB_1).await;
-    bed.authority.set_registration("d-1", Ok(Some(assigned("d-1", HUB_1, None))));
-    bed.authority.set_identity("d-1", Ok(ObservedIdentity::Enabled));
-    bed.authority.hold();
+    bed.azure_api.set_registration("d-1", Ok(Some(assigned("d-1", HUB_1, None))));
+    bed.azure_api.set_identity("d-1", Ok(ObservedIdentity::Enabled));
+    bed.azure_api.hold();
     let reports: Vec<_> = (0..1_000)
         .map(|_| {
             let (mut lookups, request) = (bed.server.lookups.clone(), bed.request("d-1", HUB_1, epoch));
@@ -81,7 +81,7 @@ async fn concurrent_reports_share_one_query() {
         .collect();
     // Some reports join the query in flight. The rest hit the cache.
     bed.wait_for_metric("berth_reconcile_flights_joined_total", 50).await;
-    bed.authority.release();
+    bed.azure_api.release();
     for report in reports {
         let response = report.await.unwrap();
         assert_eq!(
@@ -90,8 +90,8 @@ async fn concurrent_reports_share_one_query() {
             "{response:?}"
         );
     }
-    assert_eq!(bed.authority.registration_queries(), 1);
-    assert_eq!(bed.authority.calls(), 2, "one DPS query and one hub query");
+    assert_eq!(bed.azure_api.registration_queries(), 1);
+    assert_eq!(bed.azure_api.calls(), 2, "one DPS query and one hub query");
     bed.stop().await;
 }
 
@@ -99,7 +99,7 @@ async fn concurrent_reports_share_one_query() {
 async fn retry_delay_of_a_pending_device_grows_with_the_age_of_its_mapping() {
     let mut bed = MockAzureBed::start().await;
     let epoch = bed.enroll("d-1", HUB_1).await;
-    bed.authority.set_registration("d-1", Ok(Some(assigned("d-1", HUB_2, None))));
+    bed.azure_api.set_registration("d-1", Ok(Some(assigned("d-1", HUB_2, None))));
     for (passed, expected) in [(2, 1), (18, 4), (600, 30)] {
         bed.clock.advance(Duration::from_secs(passed));
         let pending = bed.report("d-1", HUB_1, epoch, HubObservation::NotFound).await.unwrap();
@@ -117,21 +117,21 @@ async fn newer_registration_is_adopted_and_older_is_pending() {
     // One registration predates the mapping. The other is newer, but within the clock skew margin.
     let start = START_MS;
     for updated in [start - 1, start + 59_000] {
-        bed.authority.set_registration("d-1", Ok(Some(assigned("d-1", HUB_2, Some(updated)))));
+        bed.azure_api.set_registration("d-1", Ok(Some(assigned("d-1", HUB_2, Some(updated)))));
         let pending = bed.report("d-1", HUB_1, epoch, HubObservation::NotFound).await.unwrap();
         assert_eq!((pending.finding(), pending.drift()), (ReportFinding::Drift, DriftClass::Pending));
         assert_eq!((hub_of(&pending), pending.other_hub.as_str()), (HUB_1, HUB_2));
         bed.clock.advance(Duration::from_secs(31));
     }
     assert_eq!(bed.metric("berth_reconcile_drift{class=\"PENDING\"}").await, 1);
-    bed.authority.set_registration("d-1", Ok(Some(assigned("d-1", HUB_2, Some(start + 62_000)))));
+    bed.azure_api.set_registration("d-1", Ok(Some(assigned("d-1", HUB_2, Some(start + 62_000)))));
     let adopted = bed.report("d-1", HUB_1, epoch, HubObservation::NotFound).await.unwrap();
     assert_eq!((adopted.finding(), hub_of(&adopted)), (ReportFinding::Changed, HUB_2));
-    let calls = bed.authority.calls();
+    let calls = bed.azure_api.calls();
     // A later report with the old epoch gets the new hub without a query.
     let late = bed.report("d-1", HUB_1, epoch, HubObservation::NotFound).await.unwrap();
     assert_eq!((late.finding(), hub_of(&late)), (ReportFinding::Stale, HUB_2));
-    assert_eq!(bed.authority.calls(), calls);
+    assert_eq!(bed.azure_api.calls(), calls);
     let mapping = bed.server.get("d-1").await.unwrap();
     assert_eq!(
         (mapping.hub.as_str(), mapping.epoch, mapping.origin()),
@@ -146,13 +146,13 @@ async fn newer_registration_is_adopted_and_older_is_pending() {
 async fn reports_track_disabled_and_reenabled_identity() {
     let mut bed = MockAzureBed::start().await;
     let epoch = bed.enroll("d-1", HUB_1).await;
-    bed.authority.set_registration("d-1", Ok(Some(assigned("d-1", HUB_1, None))));
-    bed.authority.set_identity("d-1", Ok(ObservedIdentity::Disabled));
+    bed.azure_api.set_registration("d-1", Ok(Some(assigned("d-1", HUB_1, None))));
+    bed.azure_api.set_identity("d-1", Ok(ObservedIdentity::Disabled));
     let disabled = bed.report("d-1", HUB_1, epoch, HubObservation::NotFound).await.unwrap();
     assert_eq!(disabled.finding(), ReportFinding::Changed);
     let negative = negative_of(&disabled);
     assert_eq!((negative.kind(), negative.epoch), (NegativeKind::Disabled, epoch + 1));
-    let calls = bed.authority.calls();
+    let calls = bed.azure_api.calls();
     for _ in 0..200 {
         let again = bed.report("d-1", HUB_1, epoch + 1, HubObservation::Disabled).await.unwrap();
         assert_eq!(
@@ -160,11 +160,11 @@ async fn reports_track_disabled_and_reenabled_identity() {
             (ReportFinding::Negative, NegativeKind::Disabled)
         );
     }
-    assert_eq!(bed.authority.calls(), calls);
+    assert_eq!(bed.azure_api.calls(), calls);
     let mapping = bed.server.get("d-1").await.unwrap();
     assert_eq!((mapping.status(), mapping.hub.as_str()), (v1::MappingStatus::Disabled, HUB_1));
     bed.clock.advance(Duration::from_secs(61));
-    bed.authority.set_identity("d-1", Ok(ObservedIdentity::Enabled));
+    bed.azure_api.set_identity("d-1", Ok(ObservedIdentity::Enabled));
     let enabled = bed.report("d-1", HUB_1, epoch + 1, HubObservation::NotFound).await.unwrap();
     assert_eq!((enabled.finding(), hub_of(&enabled)), (ReportFinding::Changed, HUB_1));
     bed.stop().await;
@@ -174,8 +174,8 @@ async fn reports_track_disabled_and_reenabled_identity() {
 async fn missing_identity_is_cached_for_a_minute() {
     let mut bed = MockAzureBed::start().await;
     let epoch = bed.enroll("d-1", HUB_1).await;
-    bed.authority.set_registration("d-1", Ok(Some(assigned("d-1", HUB_1, None))));
-    bed.authority.set_identity("d-1", Ok(ObservedIdentity::Missing));
+    bed.azure_api.set_registration("d-1", Ok(Some(assigned("d-1", HUB_1, None))));
+    bed.azure_api.set_identity("d-1", Ok(ObservedIdentity::Missing));
     let first = bed.report("d-1", HUB_1, epoch, HubObservation::NotFound).await.unwrap();
     assert_eq!(first.finding(), ReportFinding::NotVerified, "DPS may lag");
     bed.clock.advance(Duration::from_secs(6));
@@ -199,11 +199,11 @@ async fn missing_identity_is_cached_for_a_minute() {
             }
         }
         assert_eq!(
-            bed.authority.registration_queries(),
+            bed.azure_api.registration_queries(),
             round,
             "one DPS query for 5,000 reports in a minute"
         );
-        assert_eq!(bed.authority.calls(), 2 * round);
+        assert_eq!(bed.azure_api.calls(), 2 * round);
         bed.clock.advance(Duration::from_secs(61));
     }
     assert_eq!(bed.server.get("d-1").await.unwrap().epoch, epoch, "the mapping must not change");
@@ -231,7 +231,7 @@ async fn other_registration_states_yield_expected_findings() {
             other => other,
         });
         let epoch = bed.enroll(&device, HUB_1).await;
-        bed.authority.set_registration(&device, Ok(state.clone()));
+        bed.azure_api.set_registration(&device, Ok(state.clone()));
         bed.clock.advance(Duration::from_secs(10));
         let response = bed.report(&device, HUB_1, epoch, HubObservation::NotFound).await.unwrap();
         assert_eq!((response.finding(), response.drift()), (finding, class), "{state:?}: {response:?}");
@@ -254,15 +254,15 @@ async fn move_to_offline_hub_is_adopted_only_if_the_hub_has_the_identity() {
     let offline = v1::DesiredHub { name: HUB_2.to_owned(), state, ..v1::DesiredHub::default() };
     let desired = v1::DesiredTopology { hubs: vec![offline], ..v1::DesiredTopology::default() };
     bed.server.topology.apply(apply(desired)).await.unwrap();
-    let outage = Err(AuthorityError::Unavailable("no route".to_owned()));
+    let outage = Err(AzureApiError::Unavailable("no route".to_owned()));
     for (device, identity, expected) in [
         ("lost", outage, (ReportFinding::Drift, DriftClass::WrongHub, HUB_1)),
         ("present", Ok(ObservedIdentity::Enabled), (ReportFinding::Changed, DriftClass::Unspecified, HUB_2)),
     ] {
         let epoch = bed.enroll(device, HUB_1).await;
         bed.clock.advance(Duration::from_secs(120));
-        bed.authority.set_registration(device, Ok(Some(assigned(device, HUB_2, Some(bed.clock.now_ms())))));
-        bed.authority.set_identity(device, identity);
+        bed.azure_api.set_registration(device, Ok(Some(assigned(device, HUB_2, Some(bed.clock.now_ms())))));
+        bed.azure_api.set_identity(device, identity);
         let response = bed.report(device, HUB_1, epoch, HubObservation::NotFound).await.unwrap();
         assert_eq!((response.finding(), response.drift(), hub_of(&response)), expected, "{response:?}");
     }
@@ -273,11 +273,11 @@ async fn move_to_offline_hub_is_adopted_only_if_the_hub_has_the_identity() {
 #[tokio::test(flavor = "multi_thread")]
 async fn device_keeps_its_hub_unless_the_registry_lacks_it() {
     let mut bed = MockAzureBed::start().await;
-    let no_access = Err(AuthorityError::NoAccess("no credential".to_owned()));
+    let no_access = Err(AzureApiError::NoAccess("no credential".to_owned()));
     for (device, is_assigning, identity) in
         [("d-1", false, no_access), ("d-2", true, Ok(ObservedIdentity::Enabled))]
     {
-        bed.authority.set_registration(device, Ok(Some(assigned(device, HUB_1, None))));
+        bed.azure_api.set_registration(device, Ok(Some(assigned(device, HUB_1, None))));
         read_through::look_up(&mut bed, device).await.unwrap();
         let before = bed.server.get(device).await.unwrap();
         bed.clock.advance(Duration::from_secs(120));
@@ -285,12 +285,12 @@ async fn device_keeps_its_hub_unless_the_registry_lacks_it() {
             code: None,
             updated: Some(berth_core::Timestamp(bed.clock.now_ms())),
         };
-        bed.authority.set_registration(
+        bed.azure_api.set_registration(
             device,
             Ok(Some(if is_assigning { ObservedRegistration::Assigning } else { failed })),
         );
-        bed.authority.set_hub_credentials(identity.is_ok());
-        bed.authority.set_identity(device, identity);
+        bed.azure_api.set_hub_credentials(identity.is_ok());
+        bed.azure_api.set_identity(device, identity);
         let response = bed.report(device, HUB_1, before.epoch, HubObservation::NotFound).await.unwrap();
         assert_eq!(response.finding(), ReportFinding::Negative, "{response:?}");
         assert_eq!(bed.server.get(device).await.unwrap(), before);
@@ -302,23 +302,23 @@ async fn device_keeps_its_hub_unless_the_registry_lacks_it() {
 async fn azure_errors_leave_the_mapping_unchanged() {
     let mut bed = MockAzureBed::start().await;
     for (index, error) in [
-        AuthorityError::Unavailable("no route".to_owned()),
-        AuthorityError::InvalidResponse("truncated body".to_owned()),
-        AuthorityError::NoAccess("wrong key".to_owned()),
+        AzureApiError::Unavailable("no route".to_owned()),
+        AzureApiError::InvalidResponse("truncated body".to_owned()),
+        AzureApiError::NoAccess("wrong key".to_owned()),
     ]
     .into_iter()
     .enumerate()
     {
         let device = format!("d-{index}");
         let epoch = bed.enroll(&device, HUB_1).await;
-        bed.authority.set_registration(&device, Err(error.clone()));
+        bed.azure_api.set_registration(&device, Err(error.clone()));
         for _ in 0..20 {
             let response = bed.report(&device, HUB_1, epoch, HubObservation::NotFound).await.unwrap();
             assert_eq!((response.finding(), hub_of(&response)), (ReportFinding::NotVerified, HUB_1));
             assert_eq!(response.problem, error.to_string());
             assert!(response.retry_after.is_some());
         }
-        assert_eq!(bed.authority.registration_queries(), index + 1);
+        assert_eq!(bed.azure_api.registration_queries(), index + 1);
         assert_eq!(bed.server.get(&device).await.unwrap().epoch, epoch);
     }
     let line = "berth_azure_calls_total{operation=\"get registration\",outcome=\"nonsense\"}";
@@ -331,13 +331,13 @@ async fn throttling_backs_off_the_whole_scope() {
     let mut bed = MockAzureBed::start().await;
     let first = bed.enroll("d-1", HUB_1).await;
     let second = bed.enroll("d-2", HUB_1).await;
-    let throttled = AuthorityError::Throttled {
+    let throttled = AzureApiError::Throttled {
         problem: "too many".to_owned(),
         retry_after: Some(Duration::from_secs(30)),
     };
-    bed.authority.set_registration("d-1", Err(throttled));
-    bed.authority.set_registration("d-2", Ok(Some(assigned("d-2", HUB_1, None))));
-    bed.authority.set_identity("d-2", Ok(ObservedIdentity::Enabled));
+    bed.azure_api.set_registration("d-1", Err(throttled));
+    bed.azure_api.set_registration("d-2", Ok(Some(assigned("d-2", HUB_1, None))));
+    bed.azure_api.set_identity("d-2", Ok(ObservedIdentity::Enabled));
     let response = bed.report("d-1", HUB_1, first, HubObservation::NotFound).await.unwrap();
     assert_eq!(response.finding(), ReportFinding::NotVerified);
     assert_eq!(response.retry_after.unwrap().seconds, 30);
@@ -346,7 +346,7 @@ async fn throttling_backs_off_the_whole_scope() {
         let response = bed.report("d-2", HUB_1, second, HubObservation::NotFound).await.unwrap();
         let finding = if sent == 1 { ReportFinding::NotVerified } else { ReportFinding::Confirmed };
         assert_eq!(
-            (response.finding(), bed.authority.registration_queries()),
+            (response.finding(), bed.azure_api.registration_queries()),
             (finding, sent),
             "{response:?}"
         );
@@ -361,7 +361,7 @@ async fn many_devices_stay_within_the_budget() {
     for index in 0..60 {
         let device = format!("d-{index}");
         let epoch = bed.enroll(&device, HUB_1).await;
-        bed.authority.set_registration(&device, Ok(Some(ObservedRegistration::Assigning)));
+        bed.azure_api.set_registration(&device, Ok(Some(ObservedRegistration::Assigning)));
         let response = bed.report(&device, HUB_1, epoch, HubObservation::NotFound).await.unwrap();
         match response.finding() {
             ReportFinding::Negative => verified += 1,
@@ -375,7 +375,7 @@ async fn many_devices_stay_within_the_budget() {
     }
     // The budget is 60 % of 1,000 per minute, or 10 per second, and the clock is stopped. A query needs two
     // permits to start.
-    assert_eq!((verified, bed.authority.registration_queries(), bed.authority.enrollment_pages()), (8, 8, 1));
+    assert_eq!((verified, bed.azure_api.registration_queries(), bed.azure_api.enrollment_pages()), (8, 8, 1));
     bed.stop().await;
 }
 
@@ -385,14 +385,14 @@ async fn concurrent_write_wins_over_query_result() {
     let epoch = bed.enroll("d-1", HUB_1).await;
     bed.clock.advance(Duration::from_secs(600));
     let updated = bed.clock.now_ms() - 1_000;
-    bed.authority.set_registration("d-1", Ok(Some(assigned("d-1", HUB_2, Some(updated)))));
-    bed.authority.hold();
+    bed.azure_api.set_registration("d-1", Ok(Some(assigned("d-1", HUB_2, Some(updated)))));
+    bed.azure_api.hold();
     let (mut lookups, request) = (bed.server.lookups.clone(), bed.request("d-1", HUB_1, epoch));
     let report = tokio::spawn(async move { lookups.report(request).await.unwrap().into_inner() });
-    bed.authority.wait_for_calls(1).await;
+    bed.azure_api.wait_for_calls(1).await;
     let row = v1::DeviceAssignment { status: v1::MappingStatus::Disabled as i32, ..assignment("d-1", HUB_1) };
     let changed = bed.server.try_assign(row).await.unwrap().epoch;
-    bed.authority.release();
+    bed.azure_api.release();
     let response = report.await.unwrap();
     assert_eq!(response.finding(), ReportFinding::Stale);
     assert_eq!(

@@ -16,7 +16,7 @@ use berth_azure::{Credential, Endpoints, KeySource, Transport, dps, hub};
 use berth_client::v1::SweepState;
 use berth_client::{Client, v1};
 use berth_emulator::{Clock as _, Command, FailNext, RunningEmulator};
-use berth_reconcile::AzureAuthority;
+use berth_reconcile::HttpAzureApi;
 use berth_server::config::{AzureConfig, AzureSettings, Settings};
 use berth_server::run::Dependencies;
 use berth_tests::emulator::{DPS_POLICY, EmulatorBuilder, HUB_POLICY};
@@ -150,7 +150,7 @@ impl AzureBed {
             },
             ..AzureConfig::default()
         };
-        let authority = AzureAuthority::with_runtime(&config, environment()).unwrap();
+        let azure_api = HttpAzureApi::with_runtime(&config, environment()).unwrap();
 
         let endpoints: Endpoints = config.endpoints().unwrap();
         let azure_client = berth_azure::Client::new(Transport::new(endpoints).unwrap(), environment());
@@ -192,7 +192,7 @@ impl AzureBed {
         };
         let injected = Dependencies {
             clock: Arc::new(NodeClock { clock: clock.clone(), skips_sleeps: factor.is_none() }),
-            authority: Some(Arc::new(authority)),
+            azure_api: Some(Arc::new(azure_api)),
             ..Dependencies::default()
         };
         let node = NodeBuilder::new(settings, injected).start().await;
@@ -256,7 +256,7 @@ impl AzureBed {
     pub(super) async fn without_hub_credentials(self) -> Self {
         let mut stopped = self.node.shutdown().await;
         // The node then builds its own client from its settings, which name no hub.
-        stopped.dependencies.authority = None;
+        stopped.dependencies.azure_api = None;
         let node = stopped.start().await;
         Self { client: node.client(), node, ..self }
     }

@@ -6,7 +6,7 @@ use crate::{DeviceId, HubName, MigrationNo, Status};
 
 /// The state of a device at its mapped hub.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Sighting {
+pub enum ConnectionCheck {
     Connected,
     Disconnected,
     /// The identity is disabled, with this reason.
@@ -34,8 +34,8 @@ pub struct Facts {
     /// The other device that the DPS record names.
     pub rival: Option<DeviceId>,
     pub registration_failure: Option<String>,
-    /// The last sighting, with its age in seconds.
-    pub sighting: Option<(Sighting, u64)>,
+    /// The last check of the connection, with its age in seconds.
+    pub connection: Option<(ConnectionCheck, u64)>,
     /// The migration that has switched the device's lookups, while Azure has not confirmed that.
     pub switched_by: Option<MigrationNo>,
     /// The reason why the device's migration cannot move it.
@@ -88,14 +88,14 @@ impl Facts {
         let (Some(hub), Status::Assigned | Status::Disabled) = (&self.hub, self.status) else {
             return self.diagnose_status();
         };
-        let sighting = self.sighting.as_ref().map(|(sighting, _)| sighting);
-        if let Some(Sighting::Disabled(reason)) = sighting {
+        let connection = self.connection.as_ref().map(|(connection, _)| connection);
+        if let Some(ConnectionCheck::Disabled(reason)) = connection {
             return disabled(hub, reason.as_deref());
         }
         if self.status == Status::Disabled {
-            return self.diagnose_revocation(hub, sighting);
+            return self.diagnose_revocation(hub, connection);
         }
-        let is_connected = sighting == Some(&Sighting::Connected);
+        let is_connected = connection == Some(&ConnectionCheck::Connected);
         if let Some(rival) = &self.rival
             && !is_connected
         {
@@ -168,15 +168,15 @@ impl Facts {
     }
 
     /// Only the mapping is known to be disabled.
-    fn diagnose_revocation(&self, hub: &HubName, sighting: Option<&Sighting>) -> Diagnosis {
-        match sighting {
+    fn diagnose_revocation(&self, hub: &HubName, connection: Option<&ConnectionCheck>) -> Diagnosis {
+        match connection {
             // The identity of a switched device is still at its source.
-            Some(Sighting::Missing) if self.switched_by.is_none() => Diagnosis::new(
+            Some(ConnectionCheck::Missing) if self.switched_by.is_none() => Diagnosis::new(
                 "DISABLED",
                 format!("the device was revoked, and {hub} has no identity for it"),
                 format!("if it is decommissioned, run `berth device remove {}`", self.operand),
             ),
-            Some(Sighting::Connected | Sighting::Disconnected) => Diagnosis::new(
+            Some(ConnectionCheck::Connected | ConnectionCheck::Disconnected) => Diagnosis::new(
                 "DISABLED",
                 format!("its mapping is disabled, but {hub} has an enabled identity for it"),
                 format!(
@@ -217,7 +217,7 @@ impl Facts {
 
     fn diagnose_connection(&self, hub: &HubName) -> Diagnosis {
         let check = format!("run `berth reconcile device {}`", self.operand);
-        let Some((sighting, age_s)) = &self.sighting else {
+        let Some((connection, age_s)) = &self.connection else {
             return Diagnosis::new(
                 Diagnosis::NOT_CHECKED,
                 format!("Berth has not checked whether the device is connected to {hub}"),
@@ -230,38 +230,38 @@ impl Facts {
             Some(DriftClass::Orphan) => {
                 "enroll it, unless it belongs to an enrollment group; DPS then creates its record when it next registers"
             }
-            _ if *sighting == Sighting::Missing && !self.has_dps => {
+            _ if *connection == ConnectionCheck::Missing && !self.has_dps => {
                 "it was moved or deleted; if Berth could not read a hub or DPS, check again"
             }
-            _ if *sighting == Sighting::Missing && self.is_dps_failing => {
+            _ if *connection == ConnectionCheck::Missing && self.is_dps_failing => {
                 "it may have moved, but Berth cannot read DPS; run `berth doctor`, and then check again"
             }
-            _ if *sighting == Sighting::Missing => "make the device register again",
+            _ if *connection == ConnectionCheck::Missing => "make the device register again",
             _ => {
                 "check its power and network, and that its firewall and firmware allow this host name; Azure can show a connection five minutes late"
             }
         };
-        match sighting {
-            Sighting::Connected => Diagnosis::new(
+        match connection {
+            ConnectionCheck::Connected => Diagnosis::new(
                 Diagnosis::CONNECTED,
                 format!("the device is connected to {hub}{age}"),
                 "if calls still fail, check the caller's credential and the device's handler",
             ),
-            Sighting::Disconnected => Diagnosis::new(
+            ConnectionCheck::Disconnected => Diagnosis::new(
                 "DISCONNECTED",
                 format!("{hub} shows the device as disconnected{age}"),
                 next_step,
             ),
-            Sighting::Missing => {
+            ConnectionCheck::Missing => {
                 Diagnosis::new("NO_IDENTITY", format!("{hub} has no identity for the device{age}"), next_step)
             }
-            Sighting::Disabled(reason) => disabled(hub, reason.as_deref()),
-            Sighting::Unread(cause) => Diagnosis::new(
+            ConnectionCheck::Disabled(reason) => disabled(hub, reason.as_deref()),
+            ConnectionCheck::Unread(cause) => Diagnosis::new(
                 Diagnosis::NOT_CHECKED,
                 format!("Berth does not know whether the device is connected to {hub}; {cause}"),
                 "look at the device in the Azure portal",
             ),
-            Sighting::Refused(cause) => Diagnosis::new(
+            ConnectionCheck::Refused(cause) => Diagnosis::new(
                 Diagnosis::NOT_CHECKED,
                 format!(
                     "Berth has no access to {hub}, so it does not know whether the device is connected; {cause}"

@@ -21,7 +21,7 @@ use self::select::SelectorScan;
 use self::settle::SettleBackoff;
 use self::throttle::StepThrottle;
 use crate::arrivals::canaries::Canaries;
-use crate::arrivals::uninstructed::Lookout;
+use crate::arrivals::uninstructed::UninstructedArrivals;
 use crate::groups::pointing::AdvisedGroups;
 use crate::members::{ACTOR, propose};
 use crate::moves::Moves;
@@ -39,7 +39,7 @@ pub struct Driver {
     directory: Directory,
     rollbacks: Arc<IdleRollbacks>,
     arrivals: Arc<Arrivals>,
-    lookout: Arc<Lookout>,
+    uninstructed: Arc<UninstructedArrivals>,
     canaries: Arc<Canaries>,
     advised: Arc<AdvisedGroups>,
     clock: Arc<dyn Clock>,
@@ -67,7 +67,7 @@ impl Driver {
             directory: term.directory.clone(),
             rollbacks: Arc::clone(&moves.rollbacks),
             arrivals: Arc::clone(&moves.arrivals),
-            lookout: Arc::clone(&moves.lookout),
+            uninstructed: Arc::clone(&moves.uninstructed),
             canaries: Arc::clone(&moves.canaries),
             advised: Arc::clone(&moves.advised),
             clock: Arc::clone(&term.clock),
@@ -89,7 +89,7 @@ impl Driver {
                     positions.borrow_and_update();
                     tokio::select! {
                         _ = positions.changed() => {}
-                        () = self.lookout.has_cleared.notified() => {}
+                        () = self.uninstructed.has_cleared.notified() => {}
                         () = self.clock.idle(POLL_INTERVAL) => {}
                     }
                 }
@@ -131,7 +131,7 @@ impl Driver {
             );
             if is_ending
                 && (self.is_in_traffic_margin(migration, now)
-                    || self.lookout.holds(snapshot.topology(), migration))
+                    || self.uninstructed.holds(snapshot.topology(), migration))
             {
                 return None;
             }

@@ -51,7 +51,7 @@ pub struct MoveProblems {
     /// The hubs that are down, each with the number of its devices.
     pub outages: Vec<(HubName, Health, u64)>,
     /// The hubs that have lost most of their identities, each with the number of those.
-    pub emptied: Vec<(HubName, u64)>,
+    pub lost_identities: Vec<(HubName, u64)>,
     /// The hubs at which the configured credential does not work.
     pub refusing_hubs: Vec<HubName>,
     /// The scopes whose DPS instances are down. The flag is true if the cause is the credential.
@@ -88,9 +88,9 @@ impl Migrator {
             ("disconnects", self.task(async |moves| moves.disconnects.release_abandoned().await)),
             (
                 "stragglers",
-                self.task(|moves| StragglerChecks::new(&moves.leader, Arc::clone(&moves.lookout)).run()),
+                self.task(|moves| StragglerChecks::new(&moves.leader, Arc::clone(&moves.uninstructed)).run()),
             ),
-            ("lookout", self.task(async |moves| moves.lookout.run().await)),
+            ("uninstructed-arrivals", self.task(async |moves| moves.uninstructed.run().await)),
             ("canaries", self.task(async |moves| moves.canaries.run().await)),
             ("split-groups", self.task(async |moves| split::watch(&moves.leader.term, &moves.groups).await)),
         ]
@@ -144,7 +144,9 @@ impl Migrator {
             );
             findings.push(Risk::new(RiskKind::NotChecked, text));
         }
-        if moves.lookout.holds(snapshot.topology(), migration) && migration.head.phase == Phase::RollingBack {
+        if moves.uninstructed.holds(snapshot.topology(), migration)
+            && migration.head.phase == Phase::RollingBack
+        {
             let text = format!(
                 "the rollback ends when DPS has shown that no other member is at the target; if DPS stays unavailable, run `berth migrate complete {}`",
                 migration.head.no
@@ -193,7 +195,7 @@ impl Migrator {
             disabled_at: moves.disconnects.problems(),
             awaited_hubs: awaited_hubs(&moves.leader),
             outages: moves.leader.outages.list(),
-            emptied: moves.leader.outages.emptied.list(),
+            lost_identities: moves.leader.outages.lost_identities.list(),
             refusing_hubs: moves.leader.outages.refusing_hubs(),
             failing_scopes: moves.leader.outages.failing_scopes(),
         }

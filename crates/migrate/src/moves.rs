@@ -5,7 +5,7 @@ use std::sync::Arc;
 use berth_reconcile::{Doctor, Leader};
 
 use crate::arrivals::canaries::Canaries;
-use crate::arrivals::uninstructed::Lookout;
+use crate::arrivals::uninstructed::UninstructedArrivals;
 use crate::groups::pointing::AdvisedGroups;
 use crate::member::MemberSteps;
 use crate::member::groups::Groups;
@@ -23,7 +23,7 @@ pub struct Moves {
     pub groups: Groups,
     pub advised: Arc<AdvisedGroups>,
     pub canaries: Arc<Canaries>,
-    pub lookout: Arc<Lookout>,
+    pub uninstructed: Arc<UninstructedArrivals>,
     pub nudges: Nudges,
     pub disconnects: Disconnects,
     pub reasons: Arc<Reasons>,
@@ -51,7 +51,7 @@ impl Moves {
                 disconnects.clone(),
                 Arc::clone(&rollbacks),
             ),
-            lookout: Arc::new(Lookout::new(Arc::clone(term), verifier.clone())),
+            uninstructed: Arc::new(UninstructedArrivals::new(Arc::clone(term), verifier.clone())),
             arrivals: Arc::new(Arrivals::new(Arc::clone(&leader), Arc::clone(&quota_waits))),
             quota_waits,
             plan_queries: PlanQueries::default(),

@@ -24,7 +24,7 @@ use berth_core::migration::{
 use berth_core::{Backoff, MigrationAction, MigrationNo, Rejection, Timestamp};
 use berth_edge::audit::{AuditLog, AuditResult, describe_switch};
 use berth_proto::convert::migration_name;
-use berth_reconcile::{AuthorityError, Term, millis};
+use berth_reconcile::{AzureApiError, Term, millis};
 use futures_util::future::try_join_all;
 
 use crate::members::{ACTOR, propose};
@@ -216,7 +216,7 @@ impl TrafficSwitcher {
             }
             Ok(actual) => {
                 let problem = format!("the endpoint is {actual} after it was set to {setting}");
-                self.handle_error(switch, &state, ArmError::Failed(AuthorityError::InvalidResponse(problem)))
+                self.handle_error(switch, &state, ArmError::Failed(AzureApiError::InvalidResponse(problem)))
                     .await
             }
             Err(error) => self.handle_error(switch, &state, error).await,
@@ -242,19 +242,19 @@ impl TrafficSwitcher {
             ArmError::OutcomeUnknown(cause) | ArmError::Failed(cause) => cause,
         };
         let retry_after = match &cause {
-            AuthorityError::Fenced(error) => {
+            AzureApiError::Fenced(error) => {
                 self.wait(switch, error.retry_after());
                 return false;
             }
-            AuthorityError::Throttled { retry_after, .. } => *retry_after,
-            AuthorityError::Unavailable(_) => None,
+            AzureApiError::Throttled { retry_after, .. } => *retry_after,
+            AzureApiError::Unavailable(_) => None,
             // A retry would fail in the same way.
-            AuthorityError::InvalidResponse(_)
-            | AuthorityError::NoAccess(_)
-            | AuthorityError::HubRefused(..)
-            | AuthorityError::DeviceOffline
-            | AuthorityError::DeviceSilent
-            | AuthorityError::Undelivered(_) => {
+            AzureApiError::InvalidResponse(_)
+            | AzureApiError::NoAccess(_)
+            | AzureApiError::HubRefused(..)
+            | AzureApiError::DeviceOffline
+            | AzureApiError::DeviceSilent
+            | AzureApiError::Undelivered(_) => {
                 return self.fail(switch, state, cause.to_string()).await;
             }
         };

@@ -28,7 +28,7 @@ use berth_edge::failure_log::LineLimit;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use self::api::Authority;
+use self::api::AzureApi;
 use self::dps_failures::DpsFailures;
 use self::markers::Markers;
 use crate::node::NodeContext;
@@ -41,7 +41,7 @@ const SLEEP_STEP: Duration = Duration::from_secs(5);
 /// A node's access to Azure. Its back-offs outlive a term.
 pub(crate) struct AzureAccess {
     node: Arc<NodeContext>,
-    authority: Arc<dyn Authority>,
+    api: Arc<dyn AzureApi>,
     fence: Arc<Fence>,
     budgets: Mutex<Budgets>,
     /// Signals that Azure has throttled this node.
@@ -49,8 +49,8 @@ pub(crate) struct AzureAccess {
 }
 
 impl AzureAccess {
-    pub(crate) fn new(node: Arc<NodeContext>, authority: Arc<dyn Authority>, fence: Arc<Fence>) -> Self {
-        Self { node, authority, fence, budgets: Mutex::default(), throttled: Notify::new() }
+    pub(crate) fn new(node: Arc<NodeContext>, api: Arc<dyn AzureApi>, fence: Arc<Fence>) -> Self {
+        Self { node, api, fence, budgets: Mutex::default(), throttled: Notify::new() }
     }
 
     /// Starts the fence's timer as soon as a term begins, and calls `on_elected`. Never returns.

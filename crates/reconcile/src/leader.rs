@@ -6,7 +6,7 @@ use crate::azure::Azure;
 use crate::enrollments::Enrollments;
 use crate::ids::RegistrationIds;
 use crate::node::NodeContext;
-use crate::probes::connections::Sightings;
+use crate::probes::connections::ConnectionChecks;
 use crate::probes::hub_health::HubHealth;
 use crate::probes::outages::Outages;
 use crate::term::Term;
@@ -19,7 +19,7 @@ pub struct Leader {
     pub verifier: Verifier,
     pub enrollments: Enrollments,
     pub outages: Outages,
-    pub sightings: Sightings,
+    pub connections: ConnectionChecks,
 }
 
 impl Leader {
@@ -30,7 +30,7 @@ impl Leader {
         let verifier = Verifier::new(Arc::clone(&term), ids.clone());
         let enrollments = Enrollments::new(Arc::clone(&term), ids.clone(), health.clone());
         let outages = Outages::new(Arc::clone(&term), health.clone());
-        let sightings = Sightings::new(Arc::clone(&term), health.clone());
-        Arc::new(Self { term, ids, health, verifier, enrollments, outages, sightings })
+        let connections = ConnectionChecks::new(Arc::clone(&term), health.clone());
+        Arc::new(Self { term, ids, health, verifier, enrollments, outages, connections })
     }
 }

@@ -60,11 +60,11 @@ mod verify;
 
 pub use azure::Azure;
 pub use azure::api::{
-    Authority, BULK_WRITE_MAX, EnrollmentRecord, MayWrite, RefusedWrite, RegistrationRecord, SkippedWrites,
+    AzureApi, BULK_WRITE_MAX, EnrollmentRecord, MayWrite, RefusedWrite, RegistrationRecord, SkippedWrites,
     WriteMethod, observe_identity, twin_identity,
 };
-pub use azure::client::AzureAuthority;
-pub use azure::errors::{AuthorityError, classify_error};
+pub use azure::client::HttpAzureApi;
+pub use azure::errors::{AzureApiError, classify_error};
 pub use azure::gate::{BudgetStatus, DPS_OPERATIONS, Gate, Priority};
 pub use azure::hubs::{IdentityWrite, NudgeCall};
 pub use azure::listing::{
@@ -91,7 +91,7 @@ pub use node::scope_access::AllowedCredentials;
 pub use outcome::{
     FailureCause, Finding, HubRefusal, Proof, QueryError, QueryResult, RETRY_DELAY, Verification,
 };
-pub use probes::connections::Sightings;
+pub use probes::connections::ConnectionChecks;
 pub use probes::hub_health::HubHealth;
 pub use probes::outages::Outages;
 pub use reconciler::Reconciler;

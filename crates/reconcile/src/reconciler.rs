@@ -24,7 +24,7 @@ use tokio::time::timeout;
 
 use self::exhausted::ExhaustedScopes;
 use self::offline::{FORWARDS_PER_MINUTE, OfflineLimit, READS_PER_MINUTE};
-use crate::azure::api::Authority;
+use crate::azure::api::AzureApi;
 use crate::azure::{Azure, AzureAccess};
 use crate::leader::Leader;
 use crate::node::NodeContext;
@@ -58,9 +58,9 @@ impl Deref for Reconciler {
 }
 
 impl Reconciler {
-    pub fn new(node: NodeContext, fence: Arc<Fence>, authority: Arc<dyn Authority>) -> Self {
+    pub fn new(node: NodeContext, fence: Arc<Fence>, api: Arc<dyn AzureApi>) -> Self {
         let node = Arc::new(node);
-        let access = Arc::new(AzureAccess::new(Arc::clone(&node), authority, fence));
+        let access = Arc::new(AzureAccess::new(Arc::clone(&node), api, fence));
         let latest = Arc::new(Mutex::new(Leader::new(&node, Azure::new(&access, NO_TERM))));
         Self {
             node,

@@ -29,7 +29,7 @@ use crate::term::drift::Drifts;
 use crate::term::enrolled_ids::EnrolledIds;
 use crate::term::group_index::GroupIndex;
 use crate::term::placements::Placements;
-use crate::term::sweep_results::Swept;
+use crate::term::sweep_results::SweepResults;
 
 pub struct Term {
     pub azure: Azure,
@@ -37,7 +37,7 @@ pub struct Term {
     pub cache: DeviceCache,
     pub(crate) absences: Absences,
     pub(crate) placements: Mutex<Placements>,
-    pub swept: Mutex<Swept>,
+    pub sweep_results: Mutex<SweepResults>,
     pub group_index: GroupIndex,
     enrolled: Mutex<BTreeMap<ScopeNo, Arc<EnrolledIds>>>,
     links: Mutex<BTreeMap<ScopeNo, Allocation>>,
@@ -63,7 +63,7 @@ impl Term {
             absences: Absences::new(Arc::clone(&node.clock)),
             node: Arc::clone(node),
             placements: Mutex::default(),
-            swept: Mutex::default(),
+            sweep_results: Mutex::default(),
             group_index: GroupIndex::default(),
             enrolled: Mutex::default(),
             links: Mutex::default(),

@@ -13,7 +13,7 @@ use berth_server::config::Settings;
 use berth_server::run::Dependencies;
 use berth_tests::node::{NodeBuilder, RunningCluster, RunningNode};
 
-use super::mock_authority::MockAuthority;
+use super::mock_authority::MockAzure;
 use super::test_bed::{SCOPE, assigned, lookup_client, reconcile_client, request, topology};
 use crate::{HUB_1, HUB_2, apply, assignment};
 
@@ -22,7 +22,7 @@ const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub struct TestCluster {
     pub running: RunningCluster,
-    pub authority: MockAuthority,
+    pub azure_api: MockAzure,
 }
 
 impl Deref for TestCluster {
@@ -35,10 +35,10 @@ impl Deref for TestCluster {
 
 impl TestCluster {
     pub async fn start() -> Self {
-        let authority = MockAuthority::new();
+        let azure_api = MockAzure::new();
         let injected =
-            Dependencies { authority: Some(Arc::new(authority.clone())), ..Dependencies::default() };
-        Self { running: NodeBuilder::new(Settings::default(), injected).start_cluster().await, authority }
+            Dependencies { azure_api: Some(Arc::new(azure_api.clone())), ..Dependencies::default() };
+        Self { running: NodeBuilder::new(Settings::default(), injected).start_cluster().await, azure_api }
     }
 
     /// Writes the topology.
@@ -70,8 +70,8 @@ impl TestCluster {
                 break written.into_inner().epoch;
             }
         };
-        self.authority.set_registration("d-1", Ok(Some(assigned("d-1", HUB_1, None))));
-        self.authority.set_identity("d-1", Ok(ObservedIdentity::Missing));
+        self.azure_api.set_registration("d-1", Ok(Some(assigned("d-1", HUB_1, None))));
+        self.azure_api.set_identity("d-1", Ok(ObservedIdentity::Missing));
         for node in &self.nodes {
             let mut lookups = lookup_client(node);
             let response = loop {
@@ -89,8 +89,8 @@ impl TestCluster {
                 "the response must come from the leader"
             );
         }
-        self.authority.set_registration("new-1", Ok(Some(assigned("new-1", HUB_2, None))));
-        self.authority.set_registration("idle-1", Ok(Some(assigned("idle-1", HUB_2, None))));
+        self.azure_api.set_registration("new-1", Ok(Some(assigned("new-1", HUB_2, None))));
+        self.azure_api.set_registration("idle-1", Ok(Some(assigned("idle-1", HUB_2, None))));
         for (node, device) in self.nodes.iter().flat_map(|node| [(node, "new-1"), (node, "idle-1")]) {
             let mut lookups = lookup_client(node);
             let found = loop {
@@ -119,7 +119,7 @@ impl TestCluster {
             let listed = listed.map(|listed| listed.into_inner().drifts).map_err(|status| status.to_string());
             lists.push(listed.map(|rows| rows.iter().map(v1::DriftRecord::class).collect::<Vec<_>>()));
         }
-        let queries = self.authority.registration_queries();
+        let queries = self.azure_api.registration_queries();
         let is_one_term = self.leader().await.raft().status().term == initial_term;
         if is_one_term {
             assert_eq!(queries, 3, "one DPS query per device");
@@ -138,7 +138,7 @@ impl TestCluster {
             let result =
                 tokio::time::timeout(ATTEMPT_TIMEOUT, Box::pin(cluster.try_transfer_during_sweep(&row)))
                     .await;
-            cluster.authority.release();
+            cluster.azure_api.release();
             cluster.stop().await;
             if result == Ok(true) {
                 return;
@@ -159,8 +159,8 @@ impl TestCluster {
             let mut client = ReconcileServiceClient::new(channel);
             let assign = v1::AssignRequest { assignment: Some(row.clone()), ..v1::AssignRequest::default() };
             // DPS names another hub without a newer timestamp, which is drift.
-            self.authority.set_registration(device, Ok(Some(assigned(device, HUB_2, None))));
-            self.authority.hold();
+            self.azure_api.set_registration(device, Ok(Some(assigned(device, HUB_2, None))));
+            self.azure_api.hold();
             if topologies.apply(apply(topology())).await.is_ok()
                 && devices.assign(assign).await.is_ok()
                 && client.start_sweep(v1::StartSweepRequest::default()).await.is_ok()
@@ -168,13 +168,13 @@ impl TestCluster {
                 break leader;
             }
         };
-        self.authority.wait_for_calls(1).await;
+        self.azure_api.wait_for_calls(1).await;
         let old_status = old_leader.raft().status();
         let successor = old_status.members.iter().find(|member| member.id != old_status.id).unwrap().id;
         let successor = self.nodes.iter().find(|node| node.raft().status().id == successor).unwrap();
         self.transfer(old_leader, Some(successor)).await;
         self.leader().await;
-        self.authority.release();
+        self.azure_api.release();
         // The new leader has no record of the sweep and can start its own.
         let Some(term) = successor.raft().leading_term() else { return false };
         let Some(initial) = get_sweep_in_term(successor, term).await else { return false };

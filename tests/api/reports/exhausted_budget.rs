@@ -7,7 +7,7 @@ use berth_proto::v1;
 use berth_proto::v1::device_service_client::DeviceServiceClient;
 use berth_proto::v1::topology_service_client::TopologyServiceClient;
 use berth_proto::v1::{HubObservation, NodeRole, ReportFinding};
-use berth_reconcile::AuthorityError;
+use berth_reconcile::AzureApiError;
 use berth_tests::node::RunningNode;
 use berth_tests::process::eventually;
 
@@ -31,16 +31,16 @@ async fn joined_and_cached_reports_need_no_budget() {
     bed.server.topology.apply(small_budget()).await.unwrap();
     let (first, second) = (bed.enroll("d-1", HUB_1).await, bed.enroll("d-2", HUB_1).await);
     for id in ["d-1", "d-2"] {
-        bed.authority.set_registration(id, Ok(Some(assigned(id, HUB_1, None))));
-        bed.authority.set_identity(id, Ok(ObservedIdentity::Enabled));
+        bed.azure_api.set_registration(id, Ok(Some(assigned(id, HUB_1, None))));
+        bed.azure_api.set_identity(id, Ok(ObservedIdentity::Enabled));
     }
-    bed.authority.hold();
+    bed.azure_api.hold();
     let report = |bed: &MockAzureBed| {
         let (mut lookups, request) = (bed.server.lookups.clone(), bed.request("d-1", HUB_1, first));
         tokio::spawn(async move { lookups.report(request).await.unwrap().into_inner() })
     };
     let initiator = report(&bed);
-    bed.authority.wait_for_calls(1).await;
+    bed.azure_api.wait_for_calls(1).await;
     let joiner = report(&bed);
     bed.wait_for_metric("berth_reconcile_flights_joined_total", 1).await;
     // This device would need a new query, so its report returns unverified immediately.
@@ -49,13 +49,13 @@ async fn joined_and_cached_reports_need_no_budget() {
     assert!(exhausted.problem.contains("budget") && exhausted.retry_after.is_some(), "{exhausted:?}");
     let line = "berth_azure_calls_total{operation=\"get registration\",outcome=\"over_budget\"}";
     assert_eq!(bed.metric(line).await, 1);
-    bed.authority.release();
+    bed.azure_api.release();
     for report in [initiator, joiner] {
         assert_eq!(report.await.unwrap().finding(), ReportFinding::Confirmed);
     }
     let again = bed.report("d-1", HUB_1, first, HubObservation::NotFound).await.unwrap();
     assert_eq!(again.finding(), ReportFinding::Confirmed, "{again:?}");
-    assert_eq!(bed.authority.registration_queries(), 1);
+    assert_eq!(bed.azure_api.registration_queries(), 1);
     bed.stop().await;
 }
 
@@ -106,8 +106,8 @@ async fn check_follower_cache() -> bool {
     let cluster = TestCluster::start().await;
     let epochs = set_up(&cluster, small_budget(), &IDS).await;
     for id in IDS {
-        cluster.authority.set_registration(id, Ok(Some(assigned(id, HUB_1, None))));
-        cluster.authority.set_identity(id, Ok(ObservedIdentity::Missing));
+        cluster.azure_api.set_registration(id, Ok(Some(assigned(id, HUB_1, None))));
+        cluster.azure_api.set_identity(id, Ok(ObservedIdentity::Missing));
     }
     let leader = cluster.leader().await;
     let term = leader.raft().status().term;
@@ -200,12 +200,12 @@ async fn follower_forwards_the_report_of_another_stamp() {
 async fn new_leader_waits_for_budget_and_keeps_back_off() {
     let mut cluster = TestCluster::start().await;
     let epochs = set_up(&cluster, apply(topology()), &["d-1", "d-2"]).await;
-    cluster.authority.set_registration("d-1", Ok(Some(assigned("d-1", HUB_1, None))));
-    cluster.authority.set_identity("d-1", Ok(ObservedIdentity::Enabled));
+    cluster.azure_api.set_registration("d-1", Ok(Some(assigned("d-1", HUB_1, None))));
+    cluster.azure_api.set_identity("d-1", Ok(ObservedIdentity::Enabled));
     let retry_after = Some(Duration::from_secs(600));
     cluster
-        .authority
-        .set_registration("d-2", Err(AuthorityError::Throttled { problem: String::new(), retry_after }));
+        .azure_api
+        .set_registration("d-2", Err(AzureApiError::Throttled { problem: String::new(), retry_after }));
 
     let second = cluster.transfer(cluster.leader().await, None).await;
     let first_report = report(second, "d-1", epochs[0]).await;
@@ -215,7 +215,7 @@ async fn new_leader_waits_for_budget_and_keeps_back_off() {
         response.retry_after.filter(|wait| wait.seconds > 400)
     };
     eventually(|| is_backing_off(second)).await.unwrap();
-    let queries = cluster.authority.registration_queries();
+    let queries = cluster.azure_api.registration_queries();
 
     let third = cluster.transfer(second, None).await;
     eventually(|| is_backing_off(third)).await.unwrap();
@@ -223,6 +223,6 @@ async fn new_leader_waits_for_budget_and_keeps_back_off() {
     cluster.running.nodes.remove(leader).halt().await;
     let fourth = cluster.leader().await;
     eventually(|| is_backing_off(fourth)).await.unwrap();
-    assert_eq!(cluster.authority.registration_queries(), queries);
+    assert_eq!(cluster.azure_api.registration_queries(), queries);
     cluster.stop().await;
 }

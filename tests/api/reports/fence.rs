@@ -33,7 +33,7 @@ async fn new_leader_delays_azure_writes() {
     let mut client = reconcile_client(&bed.server.node);
     bed.enroll("d-1", HUB_1).await;
     let before = START_MS - 1;
-    bed.authority.set_registration("d-1", Ok(Some(assigned("d-1", HUB_2, Some(before)))));
+    bed.azure_api.set_registration("d-1", Ok(Some(assigned("d-1", HUB_2, Some(before)))));
     let device = v1::ReconcileDeviceRequest { device_id: "d-1".to_owned() };
     let response = client.reconcile_device(device).await.unwrap().into_inner();
     assert_eq!(response.finding(), ReportFinding::Drift);
@@ -44,12 +44,12 @@ async fn new_leader_delays_azure_writes() {
         let error = enforce(&mut client, "d-1").await.unwrap_err();
         assert_eq!((error.code(), error.reason()), (Code::Unavailable, "DEVICE_UNVERIFIED"), "{error:?}");
         assert_eq!(error.retry_after(), Some(remaining));
-        assert_eq!(bed.authority.written(), 0);
+        assert_eq!(bed.azure_api.written(), 0);
     }
     bed.clock.advance(Duration::from_millis(1));
     for _ in 0..2 {
         assert_eq!(enforce(&mut client, "d-1").await.unwrap().end(), DriftEnd::Enforced);
-        assert_eq!(bed.authority.written(), 1, "one write per epoch");
+        assert_eq!(bed.azure_api.written(), 1, "one write per epoch");
     }
     bed.stop().await;
 }
@@ -59,7 +59,7 @@ async fn new_leader_delays_azure_writes() {
 async fn deposed_leader_does_not_write() {
     let cluster = TestCluster::start().await;
     cluster.set_up().await;
-    cluster.authority.set_registration("d-1", Ok(Some(assigned("d-1", HUB_2, None))));
+    cluster.azure_api.set_registration("d-1", Ok(Some(assigned("d-1", HUB_2, None))));
     let row = v1::DeviceAssignment { scope: SCOPE.to_owned(), ..assignment("d-1", HUB_1) };
     let assign = v1::AssignRequest { assignment: Some(row), ..v1::AssignRequest::default() };
     let (leader, enforcing) = 'leader: loop {
@@ -72,15 +72,15 @@ async fn deposed_leader_does_not_write() {
         }
         // Retry until the fence delay has passed.
         loop {
-            let queries = cluster.authority.registration_queries();
-            cluster.authority.hold_writes();
+            let queries = cluster.azure_api.registration_queries();
+            cluster.azure_api.hold_writes();
             let mut client = client.clone();
             let mut enforcing = tokio::spawn(async move { enforce(&mut client, "d-1").await });
             tokio::select! {
-                () = cluster.authority.wait_for_write() => break 'leader (leader, enforcing),
+                () = cluster.azure_api.wait_for_write() => break 'leader (leader, enforcing),
                 result = &mut enforcing => match result.unwrap() {
                     Err(ApiError::Unverified { .. } | ApiError::BudgetSpent { .. }) => {
-                        assert!(cluster.authority.registration_queries() >= queries);
+                        assert!(cluster.azure_api.registration_queries() >= queries);
                         tokio::time::sleep(Duration::from_millis(300)).await;
                     }
                     _ => continue 'leader,
@@ -89,10 +89,10 @@ async fn deposed_leader_does_not_write() {
         }
     };
     cluster.transfer(leader, None).await;
-    cluster.authority.release_writes();
+    cluster.azure_api.release_writes();
     let error = enforcing.await.unwrap().unwrap_err();
     assert_eq!(error.code(), Code::Unavailable, "{error:?}");
-    assert_eq!(cluster.authority.written(), 0);
+    assert_eq!(cluster.azure_api.written(), 0);
     let line = "berth_azure_calls_total{operation=\"put enrollment\",outcome=\"fenced\"}";
     assert_eq!(node_metric(leader, line).await, 1);
     cluster.stop().await;

@@ -57,8 +57,8 @@ fn hub(step: &FollowResponse) -> &str {
 async fn with_registration(state: ObservedRegistration) -> MockAzureBed {
     let mut bed = MockAzureBed::start().await;
     bed.enroll(ID, HUB_1).await;
-    bed.authority.set_registration(ID, Ok(Some(state)));
-    bed.authority.set_identity(ID, Ok(ObservedIdentity::Missing));
+    bed.azure_api.set_registration(ID, Ok(Some(state)));
+    bed.azure_api.set_identity(ID, Ok(ObservedIdentity::Missing));
     bed.clock.advance(Duration::from_secs(600));
     bed
 }
@@ -73,15 +73,15 @@ async fn assign(cluster: &TestCluster, hub: &str) {
 async fn assignment_is_followed_without_a_second_call_to_the_old_hub() {
     let bed = with_registration(ObservedRegistration::Assigning).await;
     let mut step = fail(&bed.server.node, NotFound).await;
-    bed.authority.set_registration(ID, Ok(Some(assigned(ID, HUB_2, Some(bed.clock.now_ms())))));
-    bed.authority.set_identity(ID, Ok(ObservedIdentity::Enabled));
+    bed.azure_api.set_registration(ID, Ok(Some(assigned(ID, HUB_2, Some(bed.clock.now_ms())))));
+    bed.azure_api.set_identity(ID, Ok(ObservedIdentity::Enabled));
     for _ in 0..3 {
         assert_eq!(step.next, Some(Next::WaitMs(250)));
         bed.clock.advance(Duration::from_millis(250));
         step = follow(&bed.server.node, &step.token, Unspecified).await;
     }
     assert_eq!(hub(&step), HUB_2);
-    assert_eq!(bed.authority.registration_queries(), 2);
+    assert_eq!(bed.azure_api.registration_queries(), 2);
     bed.stop().await;
 }
 
@@ -90,7 +90,7 @@ async fn slow_assignment_is_read_early_eight_times() {
     let bed = with_registration(ObservedRegistration::Assigning).await;
     for reads in [1, 2, 3, 4, 5, 6, 7, 8, 9, 9, 9, 10, 10] {
         fail(&bed.server.node, NotFound).await;
-        assert_eq!(bed.authority.registration_queries(), reads);
+        assert_eq!(bed.azure_api.registration_queries(), reads);
         bed.clock.advance(Duration::from_millis(800));
     }
     bed.stop().await;
@@ -104,12 +104,12 @@ async fn spent_budget_allows_no_early_read() {
     for n in 0..60 {
         let device = format!("other-{n}");
         let epoch = bed.enroll(&device, HUB_1).await;
-        bed.authority.set_registration(&device, Ok(Some(assigned(&device, HUB_1, None))));
+        bed.azure_api.set_registration(&device, Ok(Some(assigned(&device, HUB_1, None))));
         bed.report(&device, HUB_1, epoch, NotFound).await.unwrap();
     }
-    let reads = bed.authority.registration_queries();
+    let reads = bed.azure_api.registration_queries();
     assert_eq!(fail(&bed.server.node, NotFound).await.next, Some(Next::WaitMs(250)));
-    assert_eq!(bed.authority.registration_queries(), reads);
+    assert_eq!(bed.azure_api.registration_queries(), reads);
     bed.stop().await;
 }
 
@@ -156,9 +156,9 @@ async fn first_step_past_ten_minutes_is_refused() {
 #[tokio::test(flavor = "multi_thread")]
 async fn first_step_without_a_hub_asks_azure() {
     let bed = with_registration(ObservedRegistration::Assigning).await;
-    bed.authority.set_registration("new", Ok(Some(ObservedRegistration::Assigning)));
+    bed.azure_api.set_registration("new", Ok(Some(ObservedRegistration::Assigning)));
     let status = start_weakly(&bed.server.node, "new", berth_client::local()).await;
-    assert_eq!((status.code(), bed.authority.registration_queries()), (Code::Unavailable, 1), "{status:?}");
+    assert_eq!((status.code(), bed.azure_api.registration_queries()), (Code::Unavailable, 1), "{status:?}");
     bed.stop().await;
 }
 
@@ -167,7 +167,7 @@ async fn thousand_waiting_operations_leave_their_channel_free() {
     // Operations wait only for a device whose hub was chosen in the last minute.
     let mut bed = MockAzureBed::start().await;
     bed.enroll(ID, HUB_1).await;
-    bed.authority.set_registration(ID, Ok(Some(ObservedRegistration::Unassigned)));
+    bed.azure_api.set_registration(ID, Ok(Some(ObservedRegistration::Unassigned)));
     bed.clock.advance(Duration::from_secs(30));
     let channel = bed.server.node.channel();
     let step = async |token: &[u8], seen| send(channel.clone(), ID, token, seen).await.unwrap();
@@ -181,7 +181,7 @@ async fn thousand_waiting_operations_leave_their_channel_free() {
     lookups.lookup(v1::LookupRequest { device, consistency: None }).await.unwrap();
     let resumed = join_all(waiting.iter().map(|wait| step(&wait.token, Unspecified))).await;
     assert!(resumed.iter().all(|step| hub(step) == HUB_1));
-    assert_eq!(bed.authority.registration_queries(), 1);
+    assert_eq!(bed.azure_api.registration_queries(), 1);
     bed.stop().await;
 }
 
@@ -190,7 +190,7 @@ async fn any_node_continues_an_operation() {
     let cluster = TestCluster::start().await;
     cluster.set_up().await;
     assign(&cluster, HUB_1).await;
-    cluster.authority.set_registration(ID, Ok(Some(ObservedRegistration::Assigning)));
+    cluster.azure_api.set_registration(ID, Ok(Some(ObservedRegistration::Assigning)));
     let call = follow(&cluster.nodes[0], b"", Unspecified).await;
     let wait = follow(&cluster.nodes[1], &call.token, NotFound).await;
     assert!(matches!(wait.next, Some(Next::WaitMs(_))), "{wait:?}");

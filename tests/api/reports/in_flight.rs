@@ -10,7 +10,7 @@ use berth_proto::convert::Consistency;
 use berth_proto::error::ApiError;
 use berth_proto::v1;
 use berth_proto::v1::{HubObservation, ReportFinding};
-use berth_reconcile::{Authority, AuthorityError};
+use berth_reconcile::{AzureApi, AzureApiError};
 use berth_server::config::Settings;
 use berth_server::run::Dependencies;
 use futures_util::future::BoxFuture;
@@ -34,12 +34,12 @@ struct SlowDps {
     queries: Mutex<Vec<String>>,
 }
 
-impl Authority for SlowDps {
+impl AzureApi for SlowDps {
     fn registration<'a>(
         &'a self,
         scope: &'a Scope,
         _: &'a RegistrationId,
-    ) -> BoxFuture<'a, Result<Option<ObservedRegistration>, AuthorityError>> {
+    ) -> BoxFuture<'a, Result<Option<ObservedRegistration>, AzureApiError>> {
         Box::pin(async move {
             self.queries.lock().push(scope.name.to_string());
             match scope.name.as_str() == SCOPES[0] {
@@ -54,7 +54,7 @@ impl Authority for SlowDps {
         &'a self,
         _: &'a Scope,
         _: &'a RegistrationId,
-    ) -> BoxFuture<'a, Result<Option<ObservedRegistration>, AuthorityError>> {
+    ) -> BoxFuture<'a, Result<Option<ObservedRegistration>, AzureApiError>> {
         Box::pin(async { Ok(None) })
     }
 }
@@ -62,8 +62,8 @@ impl Authority for SlowDps {
 #[tokio::test(flavor = "multi_thread")]
 async fn read_through_has_one_deadline_for_all_scopes() {
     let slow = Arc::new(SlowDps::default());
-    let authority: Arc<dyn Authority> = Arc::<SlowDps>::clone(&slow);
-    let injected = Dependencies { authority: Some(authority), ..Dependencies::default() };
+    let azure_api: Arc<dyn AzureApi> = Arc::<SlowDps>::clone(&slow);
+    let injected = Dependencies { azure_api: Some(azure_api), ..Dependencies::default() };
     let mut server = TestNode::with_settings(Settings::default(), injected).await;
     let mut desired = topology();
     let scope = desired.scopes[0].clone();
@@ -83,13 +83,13 @@ async fn read_through_has_one_deadline_for_all_scopes() {
 async fn stale_query_result_records_no_drift() {
     let mut bed = MockAzureBed::start().await;
     let epoch = bed.enroll("d-1", HUB_1).await;
-    bed.authority.set_registration("d-1", Ok(Some(assigned("d-1", HUB_3, None))));
-    bed.authority.hold();
+    bed.azure_api.set_registration("d-1", Ok(Some(assigned("d-1", HUB_3, None))));
+    bed.azure_api.hold();
     let (mut lookups, request) = (bed.server.lookups.clone(), bed.request("d-1", HUB_1, epoch));
     let report = tokio::spawn(async move { lookups.report(request).await.unwrap().into_inner() });
-    bed.authority.wait_for_calls(1).await;
+    bed.azure_api.wait_for_calls(1).await;
     let changed = bed.enroll("d-1", HUB_2).await;
-    bed.authority.release();
+    bed.azure_api.release();
     let response = report.await.unwrap();
     assert_eq!((response.finding(), hub_of(&response)), (ReportFinding::Stale, HUB_2), "{response:?}");
     assert_eq!(bed.metric("berth_reconcile_drift{class=\"HUB_NOT_LINKED\"}").await, 0);
@@ -103,14 +103,14 @@ async fn stale_query_result_records_no_drift() {
 #[tokio::test(flavor = "multi_thread")]
 async fn assignment_during_read_through_wins() {
     let mut bed = MockAzureBed::start().await;
-    bed.authority.set_registration("new-1", Ok(Some(assigned("new-1", HUB_2, None))));
-    bed.authority.hold();
+    bed.azure_api.set_registration("new-1", Ok(Some(assigned("new-1", HUB_2, None))));
+    bed.azure_api.hold();
     let mut lookups = bed.server.lookups.clone();
     let lookup =
         tokio::spawn(async move { lookups.lookup(lookup_request("new-1", Consistency::Linearizable)).await });
-    bed.authority.wait_for_calls(1).await;
+    bed.azure_api.wait_for_calls(1).await;
     let epoch = bed.enroll("new-1", HUB_1).await;
-    bed.authority.release();
+    bed.azure_api.release();
     let response = lookup.await.unwrap().unwrap().into_inner();
     let Some(v1::lookup_response::Result::Found(found)) = response.result else { panic!("{response:?}") };
     assert_eq!((found.hub.as_str(), found.epoch), (HUB_1, epoch));
@@ -124,18 +124,18 @@ async fn node_restarts_after_crash_during_query() {
     let epoch = bed.enroll("d-1", HUB_1).await;
     bed.clock.advance(Duration::from_secs(600));
     let updated = bed.clock.now_ms() - 1_000;
-    bed.authority.set_registration("d-1", Ok(Some(assigned("d-1", HUB_2, Some(updated)))));
-    bed.authority.hold();
+    bed.azure_api.set_registration("d-1", Ok(Some(assigned("d-1", HUB_2, Some(updated)))));
+    bed.azure_api.hold();
     let (mut lookups, request) = (bed.server.lookups.clone(), bed.request("d-1", HUB_1, epoch));
     let report = tokio::spawn(async move { lookups.report(request).await });
-    bed.authority.wait_for_calls(1).await;
-    let MockAzureBed { server, clock, authority } = bed;
+    bed.azure_api.wait_for_calls(1).await;
+    let MockAzureBed { server, clock, azure_api } = bed;
     let halted = server.node.halt().await;
     drop(report.await.unwrap());
     // The pending query must not keep the data directory locked.
     let server = TestNode::open(halted).await;
-    let mut bed = MockAzureBed { server, clock, authority };
-    bed.authority.release();
+    let mut bed = MockAzureBed { server, clock, azure_api };
+    bed.azure_api.release();
     let mapping = bed.server.get("d-1").await.unwrap();
     assert_eq!((mapping.hub.as_str(), mapping.epoch), (HUB_1, epoch), "the old query must have no effect");
     let response = bed.report("d-1", HUB_1, epoch, HubObservation::NotFound).await.unwrap();
@@ -149,12 +149,12 @@ struct ThrottlingDps {
     released: watch::Sender<bool>,
 }
 
-impl Authority for ThrottlingDps {
+impl AzureApi for ThrottlingDps {
     fn registration<'a>(
         &'a self,
         _: &'a Scope,
         id: &'a RegistrationId,
-    ) -> BoxFuture<'a, Result<Option<ObservedRegistration>, AuthorityError>> {
+    ) -> BoxFuture<'a, Result<Option<ObservedRegistration>, AzureApiError>> {
         Box::pin(async move {
             self.queries.send_modify(|queries| queries.push(id.to_string()));
             if id.as_str() == "d-1" {
@@ -162,7 +162,7 @@ impl Authority for ThrottlingDps {
                 return Ok(None);
             }
             let retry_after = Some(Duration::from_secs(300));
-            Err(AuthorityError::Throttled { problem: "too many".to_owned(), retry_after })
+            Err(AzureApiError::Throttled { problem: "too many".to_owned(), retry_after })
         })
     }
 
@@ -170,7 +170,7 @@ impl Authority for ThrottlingDps {
         &'a self,
         _: &'a Scope,
         _: &'a RegistrationId,
-    ) -> BoxFuture<'a, Result<Option<ObservedRegistration>, AuthorityError>> {
+    ) -> BoxFuture<'a, Result<Option<ObservedRegistration>, AzureApiError>> {
         Box::pin(async {
             self.queries.send_modify(|queries| queries.push("an enrollment".to_owned()));
             Ok(None)
@@ -182,8 +182,8 @@ impl Authority for ThrottlingDps {
 async fn throttling_stops_a_verification_in_progress() {
     let (queries, released) = (watch::Sender::new(Vec::new()), watch::Sender::new(false));
     let throttling = Arc::new(ThrottlingDps { queries, released });
-    let authority: Arc<dyn Authority> = Arc::<ThrottlingDps>::clone(&throttling);
-    let injected = Dependencies { authority: Some(authority), ..Dependencies::default() };
+    let azure_api: Arc<dyn AzureApi> = Arc::<ThrottlingDps>::clone(&throttling);
+    let injected = Dependencies { azure_api: Some(azure_api), ..Dependencies::default() };
     let mut server = TestNode::with_settings(Settings::default(), injected).await;
     server.topology.apply(apply(topology())).await.unwrap();
     let mut reports = Vec::new();

@@ -15,7 +15,7 @@ use berth_core::{DeviceId, HubName, RegistrationId, Scope, Timestamp};
 use berth_proto::convert::Consistency;
 use berth_proto::v1;
 use berth_proto::v1::HubObservation;
-use berth_reconcile::{Authority, AuthorityError};
+use berth_reconcile::{AzureApi, AzureApiError};
 use berth_server::config::Settings;
 use berth_server::run::Dependencies;
 use berth_tests::clock::ManualClock;
@@ -125,15 +125,15 @@ struct AzureModel {
 }
 
 /// One incarnation's connection to [`AzureModel`].
-struct ModelAuthority {
+struct ModelAzure {
     azure: Arc<Mutex<AzureModel>>,
     incarnation: usize,
     clock: ManualClock,
     paused: watch::Receiver<bool>,
 }
 
-impl ModelAuthority {
-    async fn dps<T>(&self, id: &str, respond: impl FnOnce(DpsState, u64) -> T) -> Result<T, AuthorityError> {
+impl ModelAzure {
+    async fn dps<T>(&self, id: &str, respond: impl FnOnce(DpsState, u64) -> T) -> Result<T, AzureApiError> {
         let key = (self.incarnation, id.to_owned());
         let response = {
             let (mut azure, now) = (self.azure.lock(), self.clock.now_ms());
@@ -149,11 +149,11 @@ impl ModelAuthority {
             let state = &azure.devices[id];
             let response = respond(state.record, state.updated);
             match azure.throttle.take() {
-                Some(seconds) => Err(AuthorityError::Throttled {
+                Some(seconds) => Err(AzureApiError::Throttled {
                     problem: "too many".to_owned(),
                     retry_after: Some(Duration::from_secs(seconds)),
                 }),
-                None if azure.is_down => Err(AuthorityError::Unavailable("no route".to_owned())),
+                None if azure.is_down => Err(AzureApiError::Unavailable("no route".to_owned())),
                 None => Ok(response),
             }
         };
@@ -162,7 +162,7 @@ impl ModelAuthority {
         if let Some(in_flight) = azure.in_flight.get_mut(&key) {
             *in_flight -= 1;
         }
-        if let Err(AuthorityError::Throttled { retry_after: Some(wait), .. }) = &response {
+        if let Err(AzureApiError::Throttled { retry_after: Some(wait), .. }) = &response {
             let until = self.clock.now_ms() + u64::try_from(wait.as_millis()).unwrap();
             let throttled_until = azure.announced_until.entry(self.incarnation).or_default();
             *throttled_until = until.max(*throttled_until);
@@ -171,12 +171,12 @@ impl ModelAuthority {
     }
 }
 
-impl Authority for ModelAuthority {
+impl AzureApi for ModelAzure {
     fn registration<'a>(
         &'a self,
         _: &'a Scope,
         id: &'a RegistrationId,
-    ) -> BoxFuture<'a, Result<Option<ObservedRegistration>, AuthorityError>> {
+    ) -> BoxFuture<'a, Result<Option<ObservedRegistration>, AzureApiError>> {
         let respond = |record, updated| {
             let updated = Some(Timestamp(updated));
             match record {
@@ -197,7 +197,7 @@ impl Authority for ModelAuthority {
         &'a self,
         _: &'a Scope,
         id: &'a RegistrationId,
-    ) -> BoxFuture<'a, Result<Option<ObservedRegistration>, AuthorityError>> {
+    ) -> BoxFuture<'a, Result<Option<ObservedRegistration>, AzureApiError>> {
         let respond =
             |record, _| (record == DpsState::Unassigned).then_some(ObservedRegistration::Unassigned);
         Box::pin(self.dps(id.as_str(), respond))
@@ -207,7 +207,7 @@ impl Authority for ModelAuthority {
         &'a self,
         _: &'a HubName,
         device: &'a DeviceId,
-    ) -> BoxFuture<'a, Result<ObservedIdentity, AuthorityError>> {
+    ) -> BoxFuture<'a, Result<ObservedIdentity, AzureApiError>> {
         Box::pin(async move {
             let _ = self.paused.clone().wait_for(|paused| !paused).await;
             Ok(self.azure.lock().devices[device.as_str()].identity)
@@ -416,9 +416,9 @@ fn injected(
     paused: &watch::Sender<bool>,
 ) -> Dependencies {
     let (azure, paused) = (Arc::clone(azure), paused.subscribe());
-    let authority = ModelAuthority { azure, incarnation, clock: clock.clone(), paused };
+    let azure_api = ModelAzure { azure, incarnation, clock: clock.clone(), paused };
     let clock: Arc<dyn Clock> = Arc::new(clock.clone());
-    Dependencies { clock, authority: Some(Arc::new(authority)), ..Dependencies::default() }
+    Dependencies { clock, azure_api: Some(Arc::new(azure_api)), ..Dependencies::default() }
 }
 
 /// Set `BERTH_SEED` to generate the steps of an earlier run.

@@ -65,20 +65,20 @@ async fn report_detects_arrival_of_unscoped_member() {
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
 
-    bed.authority.set_identity("unscoped", Ok(ObservedIdentity::Missing));
+    bed.azure_api.set_identity("unscoped", Ok(ObservedIdentity::Missing));
     let missing = bed.report("unscoped", HUB_1, epoch, HubObservation::NotFound).await.unwrap();
     assert_eq!((missing.finding(), hub_of(&missing)), (ReportFinding::NotVerified, HUB_1), "{missing:?}");
     assert!(missing.problem.contains(HUB_2), "{}", missing.problem);
-    bed.authority.set_identity("unscoped", Ok(ObservedIdentity::Enabled));
+    bed.azure_api.set_identity("unscoped", Ok(ObservedIdentity::Enabled));
     bed.clock.advance(Duration::from_secs(10));
     // Both hubs have the identity, so the mapping stays on the source.
     let confirmed = bed.report("unscoped", HUB_1, epoch, HubObservation::NotFound).await.unwrap();
     assert_eq!((confirmed.finding(), hub_of(&confirmed)), (ReportFinding::Confirmed, HUB_1), "{confirmed:?}");
-    bed.authority.remove_identity(HUB_1, "unscoped");
+    bed.azure_api.remove_identity(HUB_1, "unscoped");
     bed.clock.advance(Duration::from_secs(10));
     let arrived = bed.report("unscoped", HUB_1, epoch, HubObservation::NotFound).await.unwrap();
     assert_eq!((arrived.finding(), hub_of(&arrived)), (ReportFinding::Changed, HUB_2), "{arrived:?}");
-    assert_eq!(bed.authority.registration_queries(), 0, "an unscoped device needs no DPS query");
+    assert_eq!(bed.azure_api.registration_queries(), 0, "an unscoped device needs no DPS query");
     bed.stop().await;
 }
 
@@ -88,7 +88,7 @@ async fn arrival_that_a_report_reveals_has_the_evidence_of_dps() {
     let epoch = bed.enroll("d-1", HUB_1).await;
     let mut migrations = MigrationServiceClient::new(bed.server.node.channel());
     stage_handover(&mut migrations).await;
-    bed.authority.set_registration("d-1", Ok(Some(assigned("d-1", HUB_2, None))));
+    bed.azure_api.set_registration("d-1", Ok(Some(assigned("d-1", HUB_2, None))));
     let arrived = bed.report("d-1", HUB_1, epoch, HubObservation::NotFound).await.unwrap();
     assert_eq!(hub_of(&arrived), HUB_2);
     // Any other evidence would outrank a registration of the next minute.

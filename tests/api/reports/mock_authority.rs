@@ -7,7 +7,7 @@ use berth_azure::hub::{DeviceStatus, Identity};
 use berth_core::reconcile::{ObservedIdentity, ObservedRegistration};
 use berth_core::{DeviceId, HubName, RegistrationId, Scope};
 use berth_reconcile::{
-    Authority, AuthorityError, Cursor, EnrollmentRecord, EnrollmentRow, GroupRow, IdentityRow, Listing,
+    AzureApi, AzureApiError, Cursor, EnrollmentRecord, EnrollmentRow, GroupRow, IdentityRow, Listing,
     MayWrite, RegistrationRow, SkippedWrites, WriteMethod,
 };
 use futures_util::future::BoxFuture;
@@ -18,8 +18,8 @@ use super::test_bed::SCOPE;
 
 #[derive(Default)]
 struct MockState {
-    registrations: HashMap<String, Result<Option<ObservedRegistration>, AuthorityError>>,
-    identities: HashMap<String, Result<ObservedIdentity, AuthorityError>>,
+    registrations: HashMap<String, Result<Option<ObservedRegistration>, AzureApiError>>,
+    identities: HashMap<String, Result<ObservedIdentity, AzureApiError>>,
     /// (hub, device) pairs that are missing regardless of `identities`.
     removed: HashSet<(String, String)>,
     lacks_hub_credentials: bool,
@@ -36,7 +36,7 @@ struct MockState {
 }
 
 #[derive(Clone)]
-pub struct MockAuthority {
+pub struct MockAzure {
     state: Arc<Mutex<MockState>>,
     paused: watch::Sender<bool>,
     writes_paused: watch::Sender<bool>,
@@ -45,7 +45,7 @@ pub struct MockAuthority {
     count: watch::Sender<usize>,
 }
 
-impl MockAuthority {
+impl MockAzure {
     pub fn new() -> Self {
         Self {
             state: Arc::default(),
@@ -57,11 +57,11 @@ impl MockAuthority {
     }
 
     /// Sets the response to a registration query. For a scope other than [`SCOPE`], pass `scope/id`.
-    pub fn set_registration(&self, id: &str, response: Result<Option<ObservedRegistration>, AuthorityError>) {
+    pub fn set_registration(&self, id: &str, response: Result<Option<ObservedRegistration>, AzureApiError>) {
         self.state.lock().registrations.insert(id.to_owned(), response);
     }
 
-    pub fn set_identity(&self, id: &str, response: Result<ObservedIdentity, AuthorityError>) {
+    pub fn set_identity(&self, id: &str, response: Result<ObservedIdentity, AzureApiError>) {
         self.state.lock().identities.insert(id.to_owned(), response);
     }
 
@@ -185,7 +185,7 @@ impl MockAuthority {
     }
 }
 
-impl Authority for MockAuthority {
+impl AzureApi for MockAzure {
     fn has_hub_credential(&self, _: &HubName) -> bool {
         !self.state.lock().lacks_hub_credentials
     }
@@ -194,7 +194,7 @@ impl Authority for MockAuthority {
         &'a self,
         scope: &'a Scope,
         id: &'a RegistrationId,
-    ) -> BoxFuture<'a, Result<Option<ObservedRegistration>, AuthorityError>> {
+    ) -> BoxFuture<'a, Result<Option<ObservedRegistration>, AzureApiError>> {
         let scoped_id = format!("{}/{id}", scope.name);
         let key = if scope.name.as_str() == SCOPE { id.as_str() } else { &scoped_id };
         let response = self.state.lock().registrations.get(key).cloned();
@@ -206,7 +206,7 @@ impl Authority for MockAuthority {
         &'a self,
         _: &'a Scope,
         id: &'a RegistrationId,
-    ) -> BoxFuture<'a, Result<Option<ObservedRegistration>, AuthorityError>> {
+    ) -> BoxFuture<'a, Result<Option<ObservedRegistration>, AzureApiError>> {
         Box::pin(self.handle_call(false, |state| Ok(state.enrollments.get(id.as_str()).cloned())))
     }
 
@@ -214,7 +214,7 @@ impl Authority for MockAuthority {
         &'a self,
         hub: &'a HubName,
         device: &'a DeviceId,
-    ) -> BoxFuture<'a, Result<ObservedIdentity, AuthorityError>> {
+    ) -> BoxFuture<'a, Result<ObservedIdentity, AzureApiError>> {
         let respond = |state: &MockState| {
             if state.removed.contains(&(hub.to_string(), device.to_string())) {
                 return Ok(ObservedIdentity::Missing);
@@ -228,7 +228,7 @@ impl Authority for MockAuthority {
         &'a self,
         hub: &'a HubName,
         id: &'a berth_azure::id::DeviceId,
-    ) -> BoxFuture<'a, Result<Option<Identity>, AuthorityError>> {
+    ) -> BoxFuture<'a, Result<Option<Identity>, AzureApiError>> {
         Box::pin(async move {
             let status = match self.identity(hub, &id.as_str().parse().unwrap()).await? {
                 ObservedIdentity::Missing => return Ok(None),
@@ -245,7 +245,7 @@ impl Authority for MockAuthority {
         &'a self,
         _: &'a Scope,
         id: &'a RegistrationId,
-    ) -> BoxFuture<'a, Result<Option<EnrollmentRecord>, AuthorityError>> {
+    ) -> BoxFuture<'a, Result<Option<EnrollmentRecord>, AzureApiError>> {
         Box::pin(self.handle_call(false, |mock| {
             let state =
                 mock.enrollments.get(id.as_str()).cloned().unwrap_or(ObservedRegistration::Unassigned);
@@ -264,7 +264,7 @@ impl Authority for MockAuthority {
         _: Vec<(EnrollmentRecord, HubName)>,
         _: WriteMethod,
         permit: &'a MayWrite<'a>,
-    ) -> BoxFuture<'a, Result<SkippedWrites, AuthorityError>> {
+    ) -> BoxFuture<'a, Result<SkippedWrites, AzureApiError>> {
         Box::pin(async move {
             self.writes_started.send_modify(|writes_started| *writes_started += 1);
             self.writes_paused.subscribe().wait_for(|paused| !paused).await.unwrap();
@@ -278,7 +278,7 @@ impl Authority for MockAuthority {
         &'a self,
         _: &'a Scope,
         from: Option<&Cursor>,
-    ) -> BoxFuture<'a, Result<Listing<EnrollmentRow>, AuthorityError>> {
+    ) -> BoxFuture<'a, Result<Listing<EnrollmentRow>, AzureApiError>> {
         self.state.lock().enrollment_pages += 1;
         let from = from.cloned();
         Box::pin(async move { Ok(self.page(from.as_ref(), |state| state.enrollment_rows.clone()).await) })
@@ -288,7 +288,7 @@ impl Authority for MockAuthority {
         &'a self,
         _: &'a Scope,
         from: Option<&Cursor>,
-    ) -> BoxFuture<'a, Result<Listing<GroupRow>, AuthorityError>> {
+    ) -> BoxFuture<'a, Result<Listing<GroupRow>, AzureApiError>> {
         let from = from.cloned();
         let groups = |state: &MockState| {
             state
@@ -305,7 +305,7 @@ impl Authority for MockAuthority {
         _: &'a Scope,
         group: &str,
         from: Option<&Cursor>,
-    ) -> BoxFuture<'a, Result<Listing<RegistrationRow>, AuthorityError>> {
+    ) -> BoxFuture<'a, Result<Listing<RegistrationRow>, AzureApiError>> {
         let (group, from) = (group.to_owned(), from.cloned());
         Box::pin(async move { Ok(self.page(from.as_ref(), |state| state.group_rows[&group].clone()).await) })
     }
@@ -314,7 +314,7 @@ impl Authority for MockAuthority {
         &'a self,
         hub: &'a HubName,
         from: Option<&Cursor>,
-    ) -> BoxFuture<'a, Result<Listing<IdentityRow>, AuthorityError>> {
+    ) -> BoxFuture<'a, Result<Listing<IdentityRow>, AzureApiError>> {
         let from = from.cloned();
         let identity_rows =
             |state: &MockState| state.identity_rows.get(hub.as_str()).cloned().unwrap_or_default();

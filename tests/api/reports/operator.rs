@@ -8,7 +8,7 @@ use berth_proto::error::ApiError;
 use berth_proto::v1;
 use berth_proto::v1::reconcile_service_client::ReconcileServiceClient;
 use berth_proto::v1::{DriftClass, DriftEnd, DriftResolution, HubObservation, ReportFinding};
-use berth_reconcile::AuthorityError;
+use berth_reconcile::AzureApiError;
 use berth_tests::clock::START_MS;
 use tonic::Code;
 use tonic::transport::Channel;
@@ -52,7 +52,7 @@ impl OperatorTest {
     async fn add_pending_drift(&mut self, id: &str) -> u64 {
         let epoch = self.bed.enroll(id, HUB_1).await;
         let before = START_MS - 1;
-        self.bed.authority.set_registration(id, Ok(Some(assigned(id, HUB_2, Some(before)))));
+        self.bed.azure_api.set_registration(id, Ok(Some(assigned(id, HUB_2, Some(before)))));
         let response = self.reconcile(id).await.unwrap();
         assert_eq!(
             (response.finding(), response.drift.unwrap().class()),
@@ -75,28 +75,28 @@ fn dismiss(id: &str) -> v1::ResolveDriftRequest {
 async fn reconcile_device_bypasses_the_cache() {
     let mut test = OperatorTest::start().await;
     let epoch = test.bed.enroll("d-1", HUB_1).await;
-    test.bed.authority.set_registration("d-1", Ok(Some(assigned("d-1", HUB_1, None))));
-    test.bed.authority.set_identity("d-1", Ok(ObservedIdentity::Missing));
+    test.bed.azure_api.set_registration("d-1", Ok(Some(assigned("d-1", HUB_1, None))));
+    test.bed.azure_api.set_identity("d-1", Ok(ObservedIdentity::Missing));
     let reported = test.bed.report("d-1", HUB_1, epoch, HubObservation::NotFound).await.unwrap();
     assert_eq!(reported.finding(), ReportFinding::NotVerified);
     assert_eq!(test.drifted_devices().await, ["d-1"]);
     // A report would get the cached result.
-    test.bed.authority.set_identity("d-1", Ok(ObservedIdentity::Enabled));
+    test.bed.azure_api.set_identity("d-1", Ok(ObservedIdentity::Enabled));
     let response = test.reconcile("d-1").await.unwrap();
     assert_eq!(response.finding(), ReportFinding::Confirmed, "{response:?}");
     assert_eq!(response.mapping.unwrap().epoch, epoch);
     assert!(test.drifted_devices().await.is_empty());
-    assert_eq!(test.bed.authority.registration_queries(), 2);
+    assert_eq!(test.bed.azure_api.registration_queries(), 2);
 
     // A device that is not in the directory is adopted if DPS has it.
     let unknown = test.reconcile("new-1").await.unwrap_err();
     assert_eq!((unknown.code(), unknown.reason()), (Code::NotFound, "DEVICE_UNKNOWN"));
-    test.bed.authority.set_registration("new-1", Ok(Some(assigned("new-1", HUB_2, None))));
-    test.bed.authority.set_identity("new-1", Ok(ObservedIdentity::Enabled));
+    test.bed.azure_api.set_registration("new-1", Ok(Some(assigned("new-1", HUB_2, None))));
+    test.bed.azure_api.set_identity("new-1", Ok(ObservedIdentity::Enabled));
     let response = test.reconcile("new-1").await.unwrap();
     assert_eq!((response.finding(), response.mapping.unwrap().hub.as_str()), (ReportFinding::Changed, HUB_2));
     let elsewhere = Ok(Some(assigned("new-2", "stranger.azure-devices.net", None)));
-    test.bed.authority.set_registration("new-2", elsewhere);
+    test.bed.azure_api.set_registration("new-2", elsewhere);
     let response = test.reconcile("new-2").await.unwrap();
     let drift = response.drift.clone().unwrap();
     assert_eq!((response.finding(), drift.class()), (ReportFinding::Drift, DriftClass::HubUnknown));
@@ -105,9 +105,9 @@ async fn reconcile_device_bypasses_the_cache() {
 
     // Refill the budget.
     test.bed.clock.advance(Duration::from_secs(5));
-    let outage = Err(AuthorityError::Unavailable("DPS is down".to_owned()));
-    test.bed.authority.set_registration("d-1", outage.clone());
-    test.bed.authority.set_registration("new-3", outage);
+    let outage = Err(AzureApiError::Unavailable("DPS is down".to_owned()));
+    test.bed.azure_api.set_registration("d-1", outage.clone());
+    test.bed.azure_api.set_registration("new-3", outage);
     for id in ["d-1", "new-3"] {
         let response = test.reconcile(id).await.unwrap();
         assert_eq!(response.finding(), ReportFinding::NotVerified, "{response:?}");
@@ -208,21 +208,21 @@ async fn adopt_verifies_the_drift_again() {
         test.add_pending_drift(&format!("d-{n}")).await;
     }
     let before = START_MS - 1;
-    let authority = test.bed.authority.clone();
+    let azure_api = test.bed.azure_api.clone();
     // DPS now agrees for `d-1`, names a third hub for `d-2`, and fails for `d-3`.
-    authority.set_registration("d-1", Ok(Some(assigned("d-1", HUB_1, None))));
-    authority.set_identity("d-1", Ok(ObservedIdentity::Enabled));
+    azure_api.set_registration("d-1", Ok(Some(assigned("d-1", HUB_1, None))));
+    azure_api.set_identity("d-1", Ok(ObservedIdentity::Enabled));
     let settled = test.resolve(adopt("d-1")).await.unwrap();
     assert_eq!(settled.end(), DriftEnd::Settled);
     let mut wider = super::test_bed::topology();
     wider.scopes[0].linked_hubs =
         Some(v1::DesiredLinkedHubs { hubs: [HUB_1, HUB_2, HUB_3].map(ToOwned::to_owned).to_vec() });
     test.bed.server.topology.apply(apply(wider)).await.unwrap();
-    authority.set_registration("d-2", Ok(Some(assigned("d-2", HUB_3, Some(before)))));
+    azure_api.set_registration("d-2", Ok(Some(assigned("d-2", HUB_3, Some(before)))));
     let other = test.resolve(adopt("d-2")).await.unwrap_err();
     assert_eq!((other.code(), other.reason()), (Code::FailedPrecondition, "DRIFT_STANDS"));
     assert!(other.to_string().contains(HUB_3), "{other}");
-    authority.set_registration("d-3", Err(AuthorityError::Unavailable("DPS is down".to_owned())));
+    azure_api.set_registration("d-3", Err(AzureApiError::Unavailable("DPS is down".to_owned())));
     let outage = test.resolve(adopt("d-3")).await.unwrap_err();
     assert_eq!((outage.code(), outage.reason()), (Code::Unavailable, "DEVICE_UNVERIFIED"));
     for n in 1..=4 {
@@ -254,8 +254,8 @@ async fn adopt_verifies_the_drift_again() {
 async fn adopting_disabled_enrollment_disables_mapping() {
     let mut test = OperatorTest::start().await;
     let epoch = test.bed.enroll("d-1", HUB_1).await;
-    test.bed.authority.set_registration("d-1", Ok(Some(ObservedRegistration::Disabled)));
-    test.bed.authority.set_identity("d-1", Ok(ObservedIdentity::Enabled));
+    test.bed.azure_api.set_registration("d-1", Ok(Some(ObservedRegistration::Disabled)));
+    test.bed.azure_api.set_identity("d-1", Ok(ObservedIdentity::Enabled));
     assert_eq!(test.reconcile("d-1").await.unwrap().drift.unwrap().class(), DriftClass::Disabled);
     assert_eq!(test.resolve(adopt("d-1")).await.unwrap().epoch, epoch + 1);
     let mapping = test.bed.server.get("d-1").await.unwrap();
@@ -278,8 +278,8 @@ async fn budget_shows_remaining_operations_and_backoff() {
     test.add_pending_drift("d-1").await;
     assert_eq!(budget(&mut test, by_scope.clone()).await.budgets[0].left, 9);
     let throttled =
-        AuthorityError::Throttled { problem: "busy".to_owned(), retry_after: Some(Duration::from_secs(30)) };
-    test.bed.authority.set_registration("d-1", Err(throttled));
+        AzureApiError::Throttled { problem: "busy".to_owned(), retry_after: Some(Duration::from_secs(30)) };
+    test.bed.azure_api.set_registration("d-1", Err(throttled));
     test.reconcile("d-1").await.unwrap();
     let closed = budget(&mut test, by_scope).await.budgets.remove(0);
     let until = i64::try_from(test.bed.clock.now_ms() / 1_000 + 30).unwrap();

@@ -8,7 +8,7 @@ use berth_proto::error::ApiError;
 use berth_proto::v1;
 use berth_proto::v1::lookup_response::Result as LookupOutcome;
 use berth_proto::v1::{HubObservation, NegativeKind, ReportFinding};
-use berth_reconcile::AuthorityError;
+use berth_reconcile::AzureApiError;
 use tonic::Code;
 
 use super::test_bed::{MockAzureBed, SCOPE, assigned, hub_of, topology};
@@ -40,12 +40,12 @@ fn no_hub(response: Result<String, ApiError>) -> (NegativeKind, Duration) {
 #[tokio::test(flavor = "multi_thread")]
 async fn concurrent_lookups_adopt_device_with_one_query() {
     let mut bed = MockAzureBed::start().await;
-    bed.authority.set_registration("new-1", Ok(Some(assigned("new-1", HUB_2, None))));
+    bed.azure_api.set_registration("new-1", Ok(Some(assigned("new-1", HUB_2, None))));
     let local =
         bed.server.lookups.lookup(lookup_request("new-1", Consistency::Local)).await.unwrap().into_inner();
     assert!(matches!(local.result, Some(LookupOutcome::Negative(_))), "{local:?}");
-    assert_eq!(bed.authority.calls(), 0, "a local lookup must not read through");
-    bed.authority.hold();
+    assert_eq!(bed.azure_api.calls(), 0, "a local lookup must not read through");
+    bed.azure_api.hold();
     let lookups: Vec<_> = (0..300)
         .map(|_| {
             let mut lookups = bed.server.lookups.clone();
@@ -55,7 +55,7 @@ async fn concurrent_lookups_adopt_device_with_one_query() {
         })
         .collect();
     bed.wait_for_metric("berth_reconcile_flights_joined_total", 20).await;
-    bed.authority.release();
+    bed.azure_api.release();
     for lookup in lookups {
         let response = lookup.await.unwrap().unwrap().into_inner();
         assert!(
@@ -63,7 +63,7 @@ async fn concurrent_lookups_adopt_device_with_one_query() {
             "{response:?}"
         );
     }
-    assert_eq!((bed.authority.registration_queries(), bed.authority.calls()), (1, 1));
+    assert_eq!((bed.azure_api.registration_queries(), bed.azure_api.calls()), (1, 1));
     let mapping = bed.server.get("new-1").await.unwrap();
     assert_eq!((mapping.scope.as_str(), mapping.origin()), (SCOPE, v1::Origin::Adopted));
     bed.stop().await;
@@ -78,21 +78,21 @@ async fn newest_registration_wins_across_scopes() {
     desired.scopes.push(other);
     bed.server.topology.apply(apply(desired)).await.unwrap();
     for (device, first_ms, second_ms, hub) in [("d-1", 1_000, 2_000, HUB_2), ("d-2", 2_000, 1_000, HUB_1)] {
-        bed.authority.set_registration(device, Ok(Some(assigned(device, HUB_1, Some(first_ms)))));
+        bed.azure_api.set_registration(device, Ok(Some(assigned(device, HUB_1, Some(first_ms)))));
         let other = assigned(device, HUB_2, Some(second_ms));
-        bed.authority.set_registration(&format!("0ne00000099/{device}"), Ok(Some(other)));
+        bed.azure_api.set_registration(&format!("0ne00000099/{device}"), Ok(Some(other)));
         assert_eq!(look_up(&mut bed, device).await.unwrap(), hub);
         bed.clock.advance(Duration::from_secs(61));
     }
     // The result is also cached if the newest registration cannot be adopted.
-    bed.authority.set_registration("d-3", Ok(Some(assigned("d-3", HUB_1, Some(1_000)))));
+    bed.azure_api.set_registration("d-3", Ok(Some(assigned("d-3", HUB_1, Some(1_000)))));
     let unknown_hub = assigned("d-3", "stranger.example", Some(2_000));
-    bed.authority.set_registration("0ne00000099/d-3", Ok(Some(unknown_hub)));
+    bed.azure_api.set_registration("0ne00000099/d-3", Ok(Some(unknown_hub)));
     for _ in 0..20 {
         let error = look_up(&mut bed, "d-3").await.unwrap_err();
         assert!(matches!(error, ApiError::NotAdopted { .. }), "{error:?}");
     }
-    assert_eq!(bed.authority.calls(), 6, "two for each device");
+    assert_eq!(bed.azure_api.calls(), 6, "two for each device");
     bed.stop().await;
 }
 
@@ -105,7 +105,7 @@ async fn negative_results_are_cached_and_not_adopted() {
             assert_eq!((kind, remember_for), (NegativeKind::Unknown, Duration::from_secs(1 << round)));
         }
         assert_eq!(
-            (bed.authority.registration_queries(), bed.authority.calls()),
+            (bed.azure_api.registration_queries(), bed.azure_api.calls()),
             (round, 3 * round),
             "the registration, the enrollment and one scan"
         );
@@ -117,39 +117,39 @@ async fn negative_results_are_cached_and_not_adopted() {
         ("later", ObservedRegistration::Unassigned, NegativeKind::Unassigned),
         ("never", ObservedRegistration::Disabled, NegativeKind::Disabled),
     ] {
-        bed.authority.set_registration(device, Ok(Some(state)));
+        bed.azure_api.set_registration(device, Ok(Some(state)));
         assert_eq!(no_hub(look_up(&mut bed, device).await).0, kind, "{device}");
         assert_eq!(bed.server.get(device).await.unwrap_err().code(), Code::NotFound);
         bed.clock.advance(Duration::from_secs(1));
     }
     // Only a scan can find a device whose ID is not a legal registration ID.
-    let calls = bed.authority.calls() + 1;
+    let calls = bed.azure_api.calls() + 1;
     no_hub(look_up(&mut bed, "a+b").await);
-    assert_eq!(bed.authority.calls(), calls);
+    assert_eq!(bed.azure_api.calls(), calls);
     // A scope with read-through disabled is not queried.
     let scope =
         v1::DesiredScope { name: SCOPE.to_owned(), read_through: Some(false), ..v1::DesiredScope::default() };
     let desired = v1::DesiredTopology { scopes: vec![scope], ..v1::DesiredTopology::default() };
     bed.server.topology.apply(apply(desired)).await.unwrap();
     no_hub(look_up(&mut bed, "new-1").await);
-    assert_eq!(bed.authority.calls(), calls);
+    assert_eq!(bed.azure_api.calls(), calls);
     bed.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn failed_query_is_not_reported_as_unknown_device() {
     let mut bed = MockAzureBed::start().await;
-    bed.authority.set_registration("lost", Err(AuthorityError::Unavailable("no route".to_owned())));
+    bed.azure_api.set_registration("lost", Err(AzureApiError::Unavailable("no route".to_owned())));
     for _ in 0..20 {
         let error = look_up(&mut bed, "lost").await.unwrap_err();
         assert_eq!((error.code(), error.reason()), (Code::Unavailable, "DEVICE_UNVERIFIED"), "{error:?}");
         assert!(error.retry_after().is_some_and(|wait| wait <= Duration::from_secs(5)));
     }
-    assert_eq!(bed.authority.calls(), 1);
+    assert_eq!(bed.azure_api.calls(), 1);
     // Lookups get 20 % of 600 calls per minute, or two per second. A query needs two permits to start.
     bed.clock.advance(Duration::from_millis(500));
     for (device, within_budget) in [("d-1", true), ("d-2", false), ("d-3", false)] {
-        bed.authority.set_registration(device, Ok(Some(assigned(device, HUB_1, None))));
+        bed.azure_api.set_registration(device, Ok(Some(assigned(device, HUB_1, None))));
         match look_up(&mut bed, device).await {
             Ok(hub) => assert!(within_budget && hub == HUB_1, "{device}: {hub}"),
             Err(spent) => {
@@ -159,7 +159,7 @@ async fn failed_query_is_not_reported_as_unknown_device() {
             }
         }
     }
-    assert_eq!(bed.authority.calls(), 2);
+    assert_eq!(bed.azure_api.calls(), 2);
     bed.clock.advance(Duration::from_millis(500));
     assert_eq!(look_up(&mut bed, "d-2").await.unwrap(), HUB_1);
     bed.stop().await;
@@ -179,10 +179,10 @@ async fn unknown_devices_consume_the_read_through_budget() {
         }
         bed.clock.advance(Duration::from_millis(200));
     }
-    assert_eq!((unknown + spent, bed.authority.device_calls()), (500, 2 * unknown));
+    assert_eq!((unknown + spent, bed.azure_api.device_calls()), (500, 2 * unknown));
     // Two a second for 20 seconds, and two at the start.
-    assert!((36..=42).contains(&bed.authority.device_calls()), "{} calls", bed.authority.calls());
-    assert!(bed.authority.enrollment_pages() <= 20, "scans use at most a tenth of the budget");
+    assert!((36..=42).contains(&bed.azure_api.device_calls()), "{} calls", bed.azure_api.calls());
+    assert!(bed.azure_api.enrollment_pages() <= 20, "scans use at most a tenth of the budget");
     bed.stop().await;
 }
 
@@ -200,7 +200,7 @@ async fn exhausted_budget_is_not_cached_per_device() {
     // This allows two read-through calls per minute.
     bed.server.topology.apply(percent(1)).await.unwrap();
     no_hub(look_up(&mut bed, "unknown").await);
-    bed.authority.set_registration("new-1", Ok(Some(assigned("new-1", HUB_1, None))));
+    bed.azure_api.set_registration("new-1", Ok(Some(assigned("new-1", HUB_1, None))));
     let spent = look_up(&mut bed, "new-1").await.unwrap_err();
     // The scan for `unknown` waited 6 s of that minute for its one operation.
     assert_eq!(spent.retry_after(), Some(Duration::from_secs(54)), "{spent:?}");
@@ -231,7 +231,7 @@ async fn unadoptable_device_returns_drift_error() {
         ("closed", HUB_2, v1::DriftClass::WrongHub),
         ("taken", HUB_1, v1::DriftClass::Duplicate),
     ] {
-        bed.authority.set_registration(device, Ok(Some(assigned(device, hub, None))));
+        bed.azure_api.set_registration(device, Ok(Some(assigned(device, hub, None))));
         for _ in 0..20 {
             match look_up(&mut bed, device).await.unwrap_err() {
                 ApiError::NotAdopted { hub: named, drift, remember_for, .. } => {
@@ -245,13 +245,13 @@ async fn unadoptable_device_returns_drift_error() {
         assert_eq!(bed.metric(&format!("berth_reconcile_drift{{class=\"{name}\"}}")).await, 1, "{name}");
         bed.clock.advance(Duration::from_secs(1));
     }
-    assert_eq!(bed.authority.calls(), 5, "four registrations, and the identity at the offline hub");
+    assert_eq!(bed.azure_api.calls(), 5, "four registrations, and the identity at the offline hub");
     bed.server.topology.apply(set_state(v1::AcceptState::Active)).await.unwrap();
     bed.clock.advance(Duration::from_secs(31));
     assert_eq!(look_up(&mut bed, "closed").await.unwrap(), HUB_2);
     assert_eq!(bed.metric("berth_reconcile_drift{class=\"WRONG_HUB\"}").await, 0);
     // The drift clears once DPS no longer has the device.
-    bed.authority.set_registration("far", Ok(None));
+    bed.azure_api.set_registration("far", Ok(None));
     assert_eq!(no_hub(look_up(&mut bed, "far").await).0, NegativeKind::Unknown);
     assert_eq!(bed.metric("berth_reconcile_drift{class=\"HUB_UNKNOWN\"}").await, 0);
     bed.stop().await;
@@ -269,8 +269,8 @@ async fn waiter_limit_does_not_block_other_lookups() {
     const WAITERS_MAX: usize = 1_024;
     let mut bed = MockAzureBed::start().await;
     bed.server.assign("d-1", HUB_1).await;
-    bed.authority.set_registration("new-1", Ok(Some(assigned("new-1", HUB_2, None))));
-    bed.authority.hold();
+    bed.azure_api.set_registration("new-1", Ok(Some(assigned("new-1", HUB_2, None))));
+    bed.azure_api.hold();
     let address = format!("http://{}", bed.server.node.addresses().client);
     let mut lookups = Vec::new();
     for _ in 0..12 {
@@ -299,7 +299,7 @@ async fn waiter_limit_does_not_block_other_lookups() {
         lookups.push(tokio::spawn(async move { client.lookup(patient_lookup()).await }));
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
-    bed.authority.release();
+    bed.azure_api.release();
     let (mut found, mut rejected) = (0, 0);
     for lookup in lookups {
         match lookup.await {
@@ -312,7 +312,7 @@ async fn waiter_limit_does_not_block_other_lookups() {
         }
     }
     assert!(found > 400 && rejected > 0, "{found} found, {rejected} refused");
-    assert_eq!(bed.authority.registration_queries(), 1);
+    assert_eq!(bed.azure_api.registration_queries(), 1);
     bed.stop().await;
 }
 
@@ -325,17 +325,17 @@ async fn shared_query_does_not_verify_a_different_device() {
         ..assignment("x", HUB_1)
     };
     let epoch = bed.server.try_assign(row).await.unwrap().epoch;
-    bed.authority.set_registration("y", Ok(Some(assigned("x", HUB_1, None))));
-    bed.authority.set_identity("x", Ok(ObservedIdentity::Enabled));
-    bed.authority.hold();
+    bed.azure_api.set_registration("y", Ok(Some(assigned("x", HUB_1, None))));
+    bed.azure_api.set_identity("x", Ok(ObservedIdentity::Enabled));
+    bed.azure_api.hold();
     let mut lookups = bed.server.lookups.clone();
     let lookup =
         tokio::spawn(async move { lookups.lookup(lookup_request("y", Consistency::Linearizable)).await });
-    bed.authority.wait_for_calls(1).await;
+    bed.azure_api.wait_for_calls(1).await;
     let (mut lookups, request) = (bed.server.lookups.clone(), bed.request("x", HUB_1, epoch));
     let report = tokio::spawn(async move { lookups.report(request).await.unwrap().into_inner() });
     bed.wait_for_metric("berth_reconcile_flights_joined_total", 1).await;
-    bed.authority.release();
+    bed.azure_api.release();
     assert_eq!(lookup.await.unwrap().unwrap_err().code(), Code::NotFound);
     let joined = report.await.unwrap();
     assert_eq!((joined.finding(), hub_of(&joined)), (ReportFinding::NotVerified, HUB_1), "{joined:?}");

@@ -10,7 +10,7 @@ use berth_proto::error::ApiError;
 use berth_proto::v1;
 use berth_proto::v1::lookup_response::Result as LookupOutcome;
 use berth_proto::v1::{HubObservation, NegativeKind, ReportFinding};
-use berth_reconcile::AuthorityError;
+use berth_reconcile::AzureApiError;
 
 use super::read_through::{look_up, lookup_request};
 use super::test_bed::{MockAzureBed, SCOPE, assigned, negative_of, topology};
@@ -25,7 +25,7 @@ fn no_hub(response: Result<String, ApiError>) -> (NegativeKind, u64) {
 
 /// Adopts a device on the first hub by read-through. Returns its epoch.
 async fn adopt(bed: &mut MockAzureBed, device: &str) -> u64 {
-    bed.authority.set_registration(device, Ok(Some(assigned(device, HUB_1, None))));
+    bed.azure_api.set_registration(device, Ok(Some(assigned(device, HUB_1, None))));
     assert_eq!(look_up(bed, device).await.unwrap(), HUB_1);
     bed.server.get(device).await.unwrap().epoch
 }
@@ -50,22 +50,22 @@ async fn lookup_rechecks_negative_result_after_expiry() {
         if kind == NegativeKind::Failed {
             bed.clock.advance(Duration::from_secs(600));
         }
-        bed.authority.set_registration(device, Ok(Some(state)));
+        bed.azure_api.set_registration(device, Ok(Some(state)));
         let changed = bed.report(device, HUB_1, epoch, HubObservation::NotFound).await.unwrap();
         assert_eq!((changed.finding(), negative_of(&changed).kind()), (ReportFinding::Changed, kind));
-        bed.authority.set_registration(device, Ok(Some(assigned(device, HUB_2, None))));
-        let calls = bed.authority.calls();
+        bed.azure_api.set_registration(device, Ok(Some(assigned(device, HUB_2, None))));
+        let calls = bed.azure_api.calls();
         for _ in 0..50 {
             assert_eq!(no_hub(look_up(&mut bed, device).await), (kind, epoch + 1));
         }
-        assert_eq!(bed.authority.calls(), calls, "{kind:?} should be cached");
+        assert_eq!(bed.azure_api.calls(), calls, "{kind:?} should be cached");
         bed.clock.advance(Duration::from_secs(seconds));
         let local =
             bed.server.lookups.lookup(lookup_request(device, Consistency::Local)).await.unwrap().into_inner();
         assert!(matches!(local.result, Some(LookupOutcome::Negative(_))), "{local:?}");
-        assert_eq!(bed.authority.calls(), calls, "a local lookup must not query Azure");
+        assert_eq!(bed.azure_api.calls(), calls, "a local lookup must not query Azure");
         assert_eq!(look_up(&mut bed, device).await.unwrap(), HUB_2);
-        assert_eq!(bed.authority.calls(), calls + 1);
+        assert_eq!(bed.azure_api.calls(), calls + 1);
         let mapping = bed.server.get(device).await.unwrap();
         assert_eq!((mapping.epoch, mapping.status()), (epoch + 2, v1::MappingStatus::Assigned));
     }
@@ -76,13 +76,13 @@ async fn lookup_rechecks_negative_result_after_expiry() {
 async fn lookup_detects_reenabled_identity() {
     let mut bed = MockAzureBed::start().await;
     let epoch = bed.enroll("d-1", HUB_1).await;
-    bed.authority.set_registration("d-1", Ok(Some(assigned("d-1", HUB_1, None))));
-    bed.authority.set_identity("d-1", Ok(ObservedIdentity::Disabled));
+    bed.azure_api.set_registration("d-1", Ok(Some(assigned("d-1", HUB_1, None))));
+    bed.azure_api.set_identity("d-1", Ok(ObservedIdentity::Disabled));
     bed.report("d-1", HUB_1, epoch, HubObservation::NotFound).await.unwrap();
     bed.clock.advance(Duration::from_secs(61));
     assert_eq!(no_hub(look_up(&mut bed, "d-1").await), (NegativeKind::Disabled, epoch + 1));
     bed.clock.advance(Duration::from_secs(61));
-    bed.authority.set_identity("d-1", Ok(ObservedIdentity::Enabled));
+    bed.azure_api.set_identity("d-1", Ok(ObservedIdentity::Enabled));
     assert_eq!(look_up(&mut bed, "d-1").await.unwrap(), HUB_1);
     let mapping = bed.server.get("d-1").await.unwrap();
     assert_eq!(
@@ -103,11 +103,10 @@ async fn lookup_detects_registration_without_hub_credential() {
         ..assignment("d-1", HUB_1)
     };
     let epoch = bed.server.try_assign(row).await.unwrap().epoch;
-    bed.authority
-        .set_identity("d-1", Err(AuthorityError::NoAccess("no credential is configured".to_owned())));
-    bed.authority.set_registration("d-1", Ok(Some(ObservedRegistration::Assigning)));
+    bed.azure_api.set_identity("d-1", Err(AzureApiError::NoAccess("no credential is configured".to_owned())));
+    bed.azure_api.set_registration("d-1", Ok(Some(ObservedRegistration::Assigning)));
     assert_eq!(no_hub(look_up(&mut bed, "d-1").await), (NegativeKind::Enrolling, epoch));
-    bed.authority.set_registration("d-1", Ok(Some(assigned("d-1", HUB_1, None))));
+    bed.azure_api.set_registration("d-1", Ok(Some(assigned("d-1", HUB_1, None))));
     bed.clock.advance(Duration::from_secs(61));
     assert_eq!(look_up(&mut bed, "d-1").await.unwrap(), HUB_1);
     bed.stop().await;
@@ -126,9 +125,9 @@ async fn lookup_detects_first_registration() {
         ..assignment("d-1", "")
     };
     let epoch = bed.server.try_assign(row).await.unwrap().epoch;
-    bed.authority.set_registration("reg-1", Ok(Some(ObservedRegistration::Unassigned)));
+    bed.azure_api.set_registration("reg-1", Ok(Some(ObservedRegistration::Unassigned)));
     assert_eq!(no_hub(look_up(&mut bed, "d-1").await), (NegativeKind::Unassigned, epoch));
-    bed.authority.set_registration("reg-1", Ok(Some(assigned("d-1", HUB_2, None))));
+    bed.azure_api.set_registration("reg-1", Ok(Some(assigned("d-1", HUB_2, None))));
     bed.clock.advance(Duration::from_secs(61));
     // A lookup by registration ID also rechecks.
     let registration = v1::RegistrationRef { registration_id: "reg-1".to_owned(), scope: SCOPE.to_owned() };
@@ -139,9 +138,9 @@ async fn lookup_detects_first_registration() {
     assert_eq!((found.hub.as_str(), found.epoch), (HUB_2, epoch + 1));
     // A device without a scope has no DPS to query.
     let epoch = bed.server.try_assign(assignment("unscoped", "")).await.unwrap().epoch;
-    let calls = bed.authority.calls();
+    let calls = bed.azure_api.calls();
     assert_eq!(no_hub(look_up(&mut bed, "unscoped").await), (NegativeKind::Unassigned, epoch));
-    assert_eq!(bed.authority.calls(), calls);
+    assert_eq!(bed.azure_api.calls(), calls);
     bed.stop().await;
 }
 
@@ -153,7 +152,7 @@ async fn failed_recheck_returns_the_stored_status() {
         let (device, row) = (format!("d-{n}"), assignment(&format!("d-{n}"), ""));
         let row = v1::DeviceAssignment { scope: SCOPE.to_owned(), ..row };
         epochs.push(bed.server.try_assign(row).await.unwrap().epoch);
-        bed.authority.set_registration(&device, Err(AuthorityError::Unavailable("no route".to_owned())));
+        bed.azure_api.set_registration(&device, Err(AzureApiError::Unavailable("no route".to_owned())));
     }
     for _ in 0..3 {
         for (n, epoch) in epochs.iter().enumerate() {
@@ -162,6 +161,6 @@ async fn failed_recheck_returns_the_stored_status() {
         }
     }
     // Lookups start with two permits. A query needs both to start and returns one, so only one query runs.
-    assert_eq!(bed.authority.calls(), 1);
+    assert_eq!(bed.azure_api.calls(), 1);
     bed.stop().await;
 }

@@ -60,11 +60,11 @@ impl SweepTest {
 
     /// Adds a device on which the directory, DPS and the hub agree.
     async fn add_consistent(&mut self, id: &str, hub: &str) -> u64 {
-        let authority = &self.bed.authority;
-        authority.enroll(id, id, false);
-        authority.list(hub, id, true);
-        authority.set_registration(id, Ok(Some(assigned(id, hub, None))));
-        authority.set_identity(id, Ok(ObservedIdentity::Enabled));
+        let azure_api = &self.bed.azure_api;
+        azure_api.enroll(id, id, false);
+        azure_api.list(hub, id, true);
+        azure_api.set_registration(id, Ok(Some(assigned(id, hub, None))));
+        azure_api.set_identity(id, Ok(ObservedIdentity::Enabled));
         self.bed.enroll(id, hub).await
     }
 
@@ -102,10 +102,10 @@ async fn consistent_listings_need_no_device_queries() {
         test.add_consistent(&format!("d-{n}"), if n % 2 == 0 { HUB_1 } else { HUB_2 }).await;
     }
     let registered = assigned("g-1", HUB_1, None);
-    test.bed.authority.group("g", "g-1", registered);
-    test.bed.authority.list(HUB_1, "g-1", true);
+    test.bed.azure_api.group("g", "g-1", registered);
+    test.bed.azure_api.list(HUB_1, "g-1", true);
     test.bed.enroll("g-1", HUB_1).await;
-    let before = test.bed.authority.calls();
+    let before = test.bed.azure_api.calls();
     let sweep = test.sweep().await;
     assert_eq!(
         (sweep.state(), sweep.verified, sweep.rows),
@@ -113,7 +113,7 @@ async fn consistent_listings_need_no_device_queries() {
         "{sweep:?}"
     );
     // Pages: 3 of enrollments, 1 of groups, 1 of group registrations, and 2 + 2 + 1 of hub identities.
-    assert_eq!((sweep.pages, test.bed.authority.calls() - before), (10, 10));
+    assert_eq!((sweep.pages, test.bed.azure_api.calls() - before), (10, 10));
     assert!(test.drift().await.is_empty());
     test.bed.clock.advance(Duration::from_secs(60));
     assert_eq!(test.bed.metric("berth_reconcile_sweep_age_seconds{of=\"all\"}").await, 60);
@@ -123,16 +123,16 @@ async fn consistent_listings_need_no_device_queries() {
 #[tokio::test(flavor = "multi_thread")]
 async fn sweep_adopts_device_with_different_registration_id() {
     let mut test = SweepTest::start().await;
-    let authority = test.bed.authority.clone();
-    authority.enroll("reg-1", "Device#1", false);
-    authority.list(HUB_2, "Device#1", true);
-    authority.set_registration("reg-1", Ok(Some(assigned("Device#1", HUB_2, None))));
+    let azure_api = test.bed.azure_api.clone();
+    azure_api.enroll("reg-1", "Device#1", false);
+    azure_api.list(HUB_2, "Device#1", true);
+    azure_api.set_registration("reg-1", Ok(Some(assigned("Device#1", HUB_2, None))));
     // Only the hub lists these two, and their IDs are not valid registration IDs. The second was deleted
     // after the listing.
-    authority.list(HUB_1, "alien#1", true);
-    authority.set_identity("alien#1", Ok(ObservedIdentity::Disabled));
-    authority.list(HUB_1, "gone#1", true);
-    authority.set_identity("gone#1", Ok(ObservedIdentity::Missing));
+    azure_api.list(HUB_1, "alien#1", true);
+    azure_api.set_identity("alien#1", Ok(ObservedIdentity::Disabled));
+    azure_api.list(HUB_1, "gone#1", true);
+    azure_api.set_identity("gone#1", Ok(ObservedIdentity::Missing));
     let sweep = test.sweep().await;
     assert_eq!((sweep.adopted, sweep.state()), (1, SweepState::Completed), "{sweep:?}");
     let mapping = test.bed.server.get("Device#1").await.unwrap();
@@ -149,10 +149,10 @@ async fn secondary_drift_outlives_a_confirmed_mapping() {
     let mut test = SweepTest::start().await;
     let epoch = test.add_consistent("d-1", HUB_1).await;
     test.add_consistent("d-2", HUB_1).await;
-    let authority = test.bed.authority.clone();
-    authority.list(HUB_3, "d-1", true);
-    authority.set_enrollment("d-2", ObservedRegistration::Disabled);
-    authority.enroll("d-2", "d-2", true);
+    let azure_api = test.bed.azure_api.clone();
+    azure_api.list(HUB_3, "d-1", true);
+    azure_api.set_enrollment("d-2", ObservedRegistration::Disabled);
+    azure_api.enroll("d-2", "d-2", true);
     let sweep = test.sweep().await;
     assert_eq!(sweep.found.iter().map(|found| found.count).sum::<u64>(), 2, "{sweep:?}");
     let both = [("d-1".to_owned(), DriftClass::Duplicate), ("d-2".to_owned(), DriftClass::Disabled)];
@@ -178,7 +178,7 @@ async fn secondary_drift_outlives_a_confirmed_mapping() {
     };
     test.client.resolve_drift(adopt).await.unwrap();
     assert_eq!(test.bed.server.get("d-2").await.unwrap().status(), v1::MappingStatus::Disabled);
-    authority.set_identity("d-1", Ok(ObservedIdentity::Missing));
+    azure_api.set_identity("d-1", Ok(ObservedIdentity::Missing));
     let response = test.client.reconcile_device(request("d-1")).await.unwrap().into_inner();
     assert!(response.others.is_empty(), "{response:?}");
     assert_eq!(test.drift().await, [("d-1".to_owned(), DriftClass::Missing)]);
@@ -190,12 +190,12 @@ async fn secondary_drift_outlives_a_confirmed_mapping() {
 #[tokio::test(flavor = "multi_thread")]
 async fn sweep_disables_revoked_device() {
     let mut test = SweepTest::start().await;
-    let authority = test.bed.authority.clone();
-    authority.set_registration("d-1", Ok(Some(assigned("d-1", HUB_1, None))));
-    authority.set_enrollment("d-1", ObservedRegistration::Disabled);
-    authority.enroll("d-1", "d-1", true);
-    authority.list(HUB_1, "d-1", false);
-    authority.set_identity("d-1", Ok(ObservedIdentity::Disabled));
+    let azure_api = test.bed.azure_api.clone();
+    azure_api.set_registration("d-1", Ok(Some(assigned("d-1", HUB_1, None))));
+    azure_api.set_enrollment("d-1", ObservedRegistration::Disabled);
+    azure_api.enroll("d-1", "d-1", true);
+    azure_api.list(HUB_1, "d-1", false);
+    azure_api.set_identity("d-1", Ok(ObservedIdentity::Disabled));
     test.bed.enroll("d-1", HUB_1).await;
     let sweep = test.sweep().await;
     assert_eq!(sweep.repaired, 1, "{sweep:?}");
@@ -209,9 +209,9 @@ async fn unused_placement_is_released_after_a_day() {
     for id in ["late-1", "arrived-1", "enrolled-1"] {
         test.add_placement(id, HUB_1).await;
     }
-    test.bed.authority.set_registration("arrived-1", Ok(Some(assigned("arrived-1", HUB_1, None))));
-    test.bed.authority.set_identity("arrived-1", Ok(ObservedIdentity::Enabled));
-    test.bed.authority.set_enrollment("enrolled-1", ObservedRegistration::Unassigned);
+    test.bed.azure_api.set_registration("arrived-1", Ok(Some(assigned("arrived-1", HUB_1, None))));
+    test.bed.azure_api.set_identity("arrived-1", Ok(ObservedIdentity::Enabled));
+    test.bed.azure_api.set_enrollment("enrolled-1", ObservedRegistration::Unassigned);
     test.bed.clock.advance(Duration::from_secs(23 * 3_600));
     let early = test.sweep().await;
     assert_eq!((early.released, early.verified), (0, 0), "{early:?}");
@@ -231,11 +231,11 @@ async fn unscoped_devices_are_compared_with_their_hub() {
     for id in ["unscoped-1", "unscoped-2", "unscoped-3"] {
         test.bed.server.assign(id, HUB_1).await;
     }
-    let authority = test.bed.authority.clone();
-    authority.list(HUB_1, "unscoped-1", true);
-    authority.list(HUB_1, "unscoped-2", false);
-    authority.set_identity("unscoped-2", Ok(ObservedIdentity::Disabled));
-    authority.set_identity("unscoped-3", Ok(ObservedIdentity::Missing));
+    let azure_api = test.bed.azure_api.clone();
+    azure_api.list(HUB_1, "unscoped-1", true);
+    azure_api.list(HUB_1, "unscoped-2", false);
+    azure_api.set_identity("unscoped-2", Ok(ObservedIdentity::Disabled));
+    azure_api.set_identity("unscoped-3", Ok(ObservedIdentity::Missing));
     test.sweep().await;
     let both =
         [("unscoped-2".to_owned(), DriftClass::Disabled), ("unscoped-3".to_owned(), DriftClass::Missing)];
@@ -254,18 +254,18 @@ async fn unscoped_devices_are_compared_with_their_hub() {
 async fn concurrent_and_invalid_sweeps_are_rejected() {
     let mut test = SweepTest::start().await;
     test.add_consistent("d-1", HUB_1).await;
-    test.bed.authority.hold();
+    test.bed.azure_api.hold();
     let id =
         uuid::Builder::from_unix_timestamp_millis(test.bed.clock.now_ms(), &[7; 10]).into_uuid().to_string();
     let request = v1::StartSweepRequest { request_id: id, scope: SCOPE.to_owned(), ..Default::default() };
     let first = test.start_sweep(request.clone()).await.unwrap().sweep.unwrap();
-    test.bed.authority.wait_for_calls(1).await;
+    test.bed.azure_api.wait_for_calls(1).await;
     let busy = test.start_sweep(v1::StartSweepRequest::default()).await.unwrap_err();
     assert_eq!((busy.code(), busy.reason()), (Code::FailedPrecondition, "SWEEP_RUNNING"));
     let repeated = test.start_sweep(request.clone()).await.unwrap().sweep.unwrap();
     assert_eq!((repeated.number, repeated.state()), (first.number, SweepState::Running));
     assert!(repeated.left.is_some());
-    test.bed.authority.release();
+    test.bed.azure_api.release();
     while test.last_sweep().await.unwrap().state() == SweepState::Running {
         tokio::task::yield_now().await;
     }
@@ -304,21 +304,21 @@ async fn cancelled_sweep_stops_and_next_sweep_completes() {
     }
     // Cancelling another sweep number has no effect. Cancelling the running sweep stops further queries.
     for (number, end, queries) in [(7, SweepState::Completed, 9), (2, SweepState::Cancelled, 1)] {
-        let before = test.bed.authority.calls();
-        test.bed.authority.hold();
+        let before = test.bed.azure_api.calls();
+        test.bed.azure_api.hold();
         let started = test.start_sweep(v1::StartSweepRequest::default()).await.unwrap().sweep.unwrap();
-        test.bed.authority.wait_for_calls(before + 1).await;
+        test.bed.azure_api.wait_for_calls(before + 1).await;
         let response = cancel(&mut test, number).await.unwrap();
         assert_eq!(
             (response.number, response.state()),
             (started.number, SweepState::Running),
             "cancellation is asynchronous"
         );
-        test.bed.authority.release();
+        test.bed.azure_api.release();
         let ended = test.wait_for_sweep().await;
         assert_eq!((ended.state(), ended.problems.len()), (end, 0), "{ended:?}");
         assert!(ended.ended.is_some() && ended.left.is_none());
-        assert_eq!(test.bed.authority.calls() - before, queries, "{ended:?}");
+        assert_eq!(test.bed.azure_api.calls() - before, queries, "{ended:?}");
     }
     let ended = test.last_sweep().await.unwrap();
     // Cancelling a finished sweep has no effect.
@@ -336,9 +336,9 @@ async fn add_partly_listed(test: &mut SweepTest, listed: usize, omitted: usize, 
         let id = format!("d-{n:03}");
         test.bed.server.assign(&id, HUB_1).await;
         if n < listed {
-            test.bed.authority.list(HUB_1, &id, true);
+            test.bed.azure_api.list(HUB_1, &id, true);
         }
-        test.bed.authority.set_identity(&id, Ok(*identity));
+        test.bed.azure_api.set_identity(&id, Ok(*identity));
     }
 }
 
@@ -357,7 +357,7 @@ async fn hub_listing_contradicted_by_sample_is_distrusted() {
     assert_eq!(test.bed.metric(&line).await, 1);
     // The listings of other hubs are still trusted.
     test.bed.server.assign("e-1", HUB_2).await;
-    test.bed.authority.set_identity("e-1", Ok(ObservedIdentity::Missing));
+    test.bed.azure_api.set_identity("e-1", Ok(ObservedIdentity::Missing));
     let again = test.sweep().await;
     assert_eq!((again.verified, again.distrusted_listings), (1, 1), "{again:?}");
     assert_eq!(test.drift().await, [("e-1".to_owned(), DriftClass::Missing)]);
@@ -391,7 +391,7 @@ async fn dps_listing_contradicted_by_sample_is_distrusted() {
         let id = format!("d-{n:03}");
         test.add_consistent(&id, HUB_1).await;
     }
-    test.bed.authority.clear_enrollments();
+    test.bed.azure_api.clear_enrollments();
     let sweep = test.sweep().await;
     assert_eq!((sweep.state(), sweep.distrusted_listings, sweep.verified), (SweepState::Incomplete, 1, 0));
     let problem = "its listing lacks 120 of 120 devices, and 32 of 32 sampled devices exist";

@@ -32,23 +32,23 @@ async fn query_result_from_earlier_term_is_dropped() {
     for reelected in [false, true] {
         let cluster = TestCluster::start().await;
         cluster.set_up().await;
-        cluster.authority.set_registration("d-1", Ok(Some(assigned("d-1", HUB_1, None))));
+        cluster.azure_api.set_registration("d-1", Ok(Some(assigned("d-1", HUB_1, None))));
         let (hub, epoch) = look_up(&cluster, "d-1").await;
         assert_eq!(hub, HUB_1);
         // The mapping came from DPS, so a new DPS result would normally replace it immediately.
-        cluster.authority.set_registration("d-1", Ok(Some(assigned("d-1", HUB_2, None))));
-        cluster.authority.hold();
+        cluster.azure_api.set_registration("d-1", Ok(Some(assigned("d-1", HUB_2, None))));
+        cluster.azure_api.hold();
         let first = cluster.leader().await;
         let mut lookups = lookup_client(first);
-        let calls = cluster.authority.calls();
+        let calls = cluster.azure_api.calls();
         let message = request("d-1", HUB_1, epoch, HubObservation::NotFound);
         let report = tokio::spawn(async move { lookups.report(message).await });
-        cluster.authority.wait_for_calls(calls + 1).await;
+        cluster.azure_api.wait_for_calls(calls + 1).await;
         let other = cluster.transfer(first, None).await;
         if reelected {
             cluster.transfer(other, Some(first)).await;
         }
-        cluster.authority.release();
+        cluster.azure_api.release();
         match report.await.unwrap() {
             // The report timed out, or its result was dropped.
             Ok(response) => assert!(
@@ -58,9 +58,9 @@ async fn query_result_from_earlier_term_is_dropped() {
             // The node is no longer the leader.
             Err(status) => assert_eq!(status.code(), tonic::Code::Unavailable, "{status:?}"),
         }
-        let calls = cluster.authority.calls();
+        let calls = cluster.azure_api.calls();
         assert_eq!(look_up(&cluster, "d-1").await, (HUB_1.to_owned(), epoch), "re-elected: {reelected}");
-        assert_eq!(cluster.authority.calls(), calls);
+        assert_eq!(cluster.azure_api.calls(), calls);
         // A report in the new term starts a new query.
         loop {
             let mut lookups = lookup_client(cluster.leader().await);
@@ -82,7 +82,7 @@ async fn query_result_from_earlier_term_is_dropped() {
 async fn only_the_leader_exports_drift_metrics() {
     let cluster = TestCluster::start().await;
     cluster.set_up().await;
-    cluster.authority.set_registration("far", Ok(Some(assigned("far", "stranger.example", None))));
+    cluster.azure_api.set_registration("far", Ok(Some(assigned("far", "stranger.example", None))));
     let line = "berth_reconcile_drift{class=\"HUB_UNKNOWN\"}";
     let first = loop {
         let leader = cluster.leader().await;
@@ -104,8 +104,8 @@ async fn only_the_leader_exports_drift_metrics() {
 async fn reelected_leader_starts_with_empty_state() {
     let cluster = TestCluster::start().await;
     cluster.set_up().await;
-    cluster.authority.set_registration("d-1", Ok(Some(assigned("d-1", HUB_1, None))));
-    cluster.authority.set_identity("d-1", Ok(ObservedIdentity::Missing));
+    cluster.azure_api.set_registration("d-1", Ok(Some(assigned("d-1", HUB_1, None))));
+    cluster.azure_api.set_identity("d-1", Ok(ObservedIdentity::Missing));
     let (_, epoch) = look_up(&cluster, "d-1").await;
     let make_request = |epoch| request("d-1", HUB_1, epoch, HubObservation::NotFound);
     // Reports the device until the leader finds its identity missing.
@@ -126,23 +126,23 @@ async fn reelected_leader_starts_with_empty_state() {
     find_missing(first, epoch).await;
     let other = cluster.transfer(first, None).await;
     cluster.transfer(other, Some(first)).await;
-    let calls = cluster.authority.calls();
+    let calls = cluster.azure_api.calls();
     find_missing(first, epoch).await;
-    assert!(cluster.authority.calls() >= calls + 2, "DPS and the hub must be queried again");
+    assert!(cluster.azure_api.calls() >= calls + 2, "DPS and the hub must be queried again");
     // DPS confirms the hub, so the next step would be a hub query.
-    cluster.authority.set_registration("d-2", Ok(Some(assigned("d-2", HUB_1, None))));
-    cluster.authority.set_identity("d-2", Ok(ObservedIdentity::Missing));
+    cluster.azure_api.set_registration("d-2", Ok(Some(assigned("d-2", HUB_1, None))));
+    cluster.azure_api.set_identity("d-2", Ok(ObservedIdentity::Missing));
     let (_, epoch) = look_up(&cluster, "d-2").await;
-    let calls = cluster.authority.calls();
-    cluster.authority.hold();
+    let calls = cluster.azure_api.calls();
+    cluster.azure_api.hold();
     let leader = cluster.leader().await;
     let mut lookups = lookup_client(leader);
     let message = request("d-2", HUB_1, epoch, HubObservation::NotFound);
     let report = tokio::spawn(async move { lookups.report(message).await });
-    cluster.authority.wait_for_calls(calls + 1).await;
+    cluster.azure_api.wait_for_calls(calls + 1).await;
     cluster.transfer(leader, None).await;
-    cluster.authority.release();
+    cluster.azure_api.release();
     drop(report.await.unwrap());
-    assert_eq!(cluster.authority.calls(), calls + 1, "a deposed leader must not query the hub");
+    assert_eq!(cluster.azure_api.calls(), calls + 1, "a deposed leader must not query the hub");
     cluster.stop().await;
 }

@@ -15,7 +15,7 @@ use berth_tests::node::RunningNode;
 use berth_tests::process::eventually;
 use tonic::transport::Channel;
 
-use super::mock_authority::MockAuthority;
+use super::mock_authority::MockAzure;
 use crate::{HUB_1, HUB_2, TestNode, apply, assignment, initial_topology};
 
 pub const SCOPE: &str = "0ne00000001";
@@ -61,21 +61,21 @@ pub fn negative_of(response: &v1::ReportResponse) -> v1::Negative {
 pub struct MockAzureBed {
     pub server: TestNode,
     pub clock: ManualClock,
-    pub authority: MockAuthority,
+    pub azure_api: MockAzure,
 }
 
 impl MockAzureBed {
     pub async fn start() -> Self {
-        let (clock, authority) = (ManualClock::default(), MockAuthority::new());
+        let (clock, azure_api) = (ManualClock::default(), MockAzure::new());
         let injected = Dependencies {
             clock: Arc::new(clock.clone()),
-            authority: Some(Arc::new(authority.clone())),
+            azure_api: Some(Arc::new(azure_api.clone())),
             ..Dependencies::default()
         };
         let azure = AzureSettings { sweep_every: Some("0".to_owned()), ..AzureSettings::default() };
         let mut server = TestNode::with_settings(Settings { azure, ..Settings::default() }, injected).await;
         server.topology.apply(apply(topology())).await.unwrap();
-        Self { server, clock, authority }
+        Self { server, clock, azure_api }
     }
 
     /// Assigns a device in [`SCOPE`] to a hub. Returns its epoch.

@@ -2,7 +2,7 @@
 
 use berth_client::v1;
 use berth_core::reconcile::ObservedIdentity;
-use berth_reconcile::{Authority as _, AzureAuthority};
+use berth_reconcile::{AzureApi as _, HttpAzureApi};
 use berth_server::config::AzureConfig;
 
 use super::*;
@@ -59,7 +59,7 @@ async fn every_mix_of_host_names_reaches_the_hub() {
     bed.client.apply(v1::ApplyRequest { desired: Some(desired), ..Default::default() }).await.unwrap();
     let gateway = Gateway::start(Config::from_settings(settings).unwrap()).await.unwrap();
     gateway.ready().await;
-    let (app, authority) = (app(&bed, &gateway, "owner", KEY), AzureAuthority::new(&server).unwrap());
+    let (app, azure_api) = (app(&bed, &gateway, "owner", KEY), HttpAzureApi::new(&server).unwrap());
     let client = berth_azure::Client::new(
         Transport::new(server.endpoints().unwrap()).unwrap(),
         Arc::new(System::new()),
@@ -74,7 +74,7 @@ async fn every_mix_of_host_names_reaches_the_hub() {
         assert_eq!(direct.host().as_str().contains(".service."), !is_public_classic, "{case:?}");
         direct.put_identity(&hub::Identity::new(device(&id)), &berth_azure::IfMatch::Absent).await.unwrap();
         app.identity(&device(&id)).await.unwrap_or_else(|error| panic!("{case:?}: {error}"));
-        let seen = authority.identity(&name.parse().unwrap(), &id.parse().unwrap()).await;
+        let seen = azure_api.identity(&name.parse().unwrap(), &id.parse().unwrap()).await;
         assert_eq!(seen, Ok(ObservedIdentity::Enabled), "{case:?}");
     }
     gateway.shutdown().await;

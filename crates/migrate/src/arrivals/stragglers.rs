@@ -1,7 +1,7 @@
 //! Checks the devices that no open migration looks after, and that Azure has not confirmed.
 //!
 //! A former member gets one check for each epoch, which lists any drift of its enrollment. Stragglers, and devices that
-//! the drift list has on another hub, also get turns until they arrive. `lookout` finds most arrivals sooner.
+//! the drift list has on another hub, also get turns until they arrive. `uninstructed` finds most arrivals sooner.
 
 mod list;
 
@@ -19,13 +19,13 @@ use berth_reconcile::{
 
 pub use self::list::devices_elsewhere;
 use self::list::{Need, Straggler, StragglerList};
-use crate::arrivals::uninstructed::Lookout;
+use crate::arrivals::uninstructed::UninstructedArrivals;
 use crate::member::signs::grant_polls;
 
 const ROUND_INTERVAL: Duration = Duration::from_secs(1);
 /// Delays between the turns of one device. Some devices never register again.
 const TURN_DELAYS: Backoff = Backoff::new(Duration::from_secs(30), Duration::from_hours(1));
-/// If `lookout` would find its arrival, a straggler rests for this fraction of the time since its migration has ended.
+/// If `uninstructed` would find its arrival, a straggler rests for this fraction of the time since its migration has ended.
 const REST_DIVISOR: u32 = 8;
 const REST_MAX: Duration = Duration::from_hours(24);
 /// Checks per round. The next round also has the devices that have left a migration meanwhile.
@@ -47,17 +47,17 @@ struct Schedule {
 pub struct StragglerChecks {
     term: Arc<Term>,
     verifier: Verifier,
-    lookout: Arc<Lookout>,
+    uninstructed: Arc<UninstructedArrivals>,
     list: StragglerList,
     schedules: HashMap<Straggler, Schedule>,
 }
 
 impl StragglerChecks {
-    pub fn new(leader: &Leader, lookout: Arc<Lookout>) -> Self {
+    pub fn new(leader: &Leader, uninstructed: Arc<UninstructedArrivals>) -> Self {
         Self {
             term: Arc::clone(&leader.term),
             verifier: leader.verifier.clone(),
-            lookout,
+            uninstructed,
             list: StragglerList::default(),
             schedules: HashMap::new(),
         }
@@ -104,7 +104,7 @@ impl StragglerChecks {
 
     /// Returns `None` if only a turn can find the device.
     fn rest(&self, straggler: &Straggler) -> Option<Duration> {
-        let (no, _) = straggler.left.filter(|(no, _)| self.lookout.sees_arrivals(*no))?;
+        let (no, _) = straggler.left.filter(|(no, _)| self.uninstructed.sees_arrivals(*no))?;
         let ended = self.term.directory.newest().migrations().get(no)?.ended_at()?;
         let age = Duration::from_millis(self.term.clock.now_ms().saturating_sub(ended.0));
         Some((age / REST_DIVISOR).min(REST_MAX))

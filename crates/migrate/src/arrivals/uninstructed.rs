@@ -53,7 +53,7 @@ impl Stage {
     }
 }
 
-pub struct Lookout {
+pub struct UninstructedArrivals {
     term: Arc<Term>,
     verifier: Verifier,
     /// The scopes in which a migration's last look has ended.
@@ -64,7 +64,7 @@ pub struct Lookout {
     pub has_cleared: Notify,
 }
 
-impl Lookout {
+impl UninstructedArrivals {
     pub fn new(term: Arc<Term>, verifier: Verifier) -> Self {
         Self {
             term,

@@ -11,7 +11,7 @@ use berth_store::machine::Snapshot;
 use parking_lot::Mutex;
 use tokio::time::{Instant, timeout};
 
-/// A census serves for this long for each device that it has counted: 10 s for a million.
+/// The counts serve for this long for each counted device: 10 s for a million.
 const LIFETIME_PER_DEVICE: Duration = Duration::from_micros(10);
 /// Clients wait 2 s for the leader's observations.
 const WAIT_MAX: Duration = Duration::from_secs(1);
@@ -64,7 +64,7 @@ impl Class {
 }
 
 /// The size of each class, with one of its devices.
-pub type Census = Vec<(Class, u64, DeviceId)>;
+pub type GroupCounts = Vec<(Class, u64, DeviceId)>;
 
 struct Counter {
     term: Arc<Term>,
@@ -82,45 +82,45 @@ impl Counter {
 }
 
 /// `members` are devices of a planned move.
-pub async fn count_devices(term: &Arc<Term>, snapshot: &Snapshot, members: BTreeSet<String>) -> Census {
+pub async fn count_devices(term: &Arc<Term>, snapshot: &Snapshot, members: BTreeSet<String>) -> GroupCounts {
     let counter = Counter { term: Arc::clone(term), members, classes: BTreeMap::new() };
     let counter = fold_devices(snapshot, counter, Counter::add).await;
     let classes = counter.map(|counter| counter.classes).unwrap_or_default();
     classes.into_iter().map(|(class, (count, example))| (class, count, example)).collect()
 }
 
-/// One census for all callers that poll.
-pub struct SharedCensus {
+/// The counts that all polling callers share.
+pub struct SharedGroupCounts {
     term: Arc<Term>,
-    last: Mutex<Arc<Census>>,
+    last: Mutex<Arc<GroupCounts>>,
     /// A scan holds this lock.
     basis: Arc<tokio::sync::Mutex<Option<Basis>>>,
 }
 
-/// The state from which the last census was taken.
+/// The state from which the last counts were taken.
 struct Basis {
-    /// The end of the last sweep, and the open migrations. A change outdates the census at once.
+    /// The end of the last sweep, and the open migrations. A change outdates the counts at once.
     events: (Option<u64>, Vec<(MigrationNo, Phase)>),
     /// The versions of the directory and of the group index. A change outdates it at `expires_at`.
     versions: (Revision, u64),
     expires_at: Instant,
 }
 
-impl SharedCensus {
+impl SharedGroupCounts {
     pub fn new(term: Arc<Term>) -> Arc<Self> {
         Arc::new(Self { term, last: Mutex::default(), basis: Arc::default() })
     }
 
-    /// Returns the previous census if a new one takes too long.
-    pub async fn recent(self: &Arc<Self>) -> Arc<Census> {
+    /// Returns the previous counts if new ones take too long.
+    pub async fn recent(self: &Arc<Self>) -> Arc<GroupCounts> {
         timeout(WAIT_MAX, self.current()).await.unwrap_or_else(|_| self.last.lock().clone())
     }
 
-    pub async fn current(self: &Arc<Self>) -> Arc<Census> {
+    pub async fn current(self: &Arc<Self>) -> Arc<GroupCounts> {
         let mut basis = Arc::clone(&self.basis).lock_owned().await;
         let snapshot = self.term.directory.newest();
         let phases = Vec::from_iter(snapshot.migrations().open().map(|open| (open.head.no, open.head.phase)));
-        let events = (self.term.swept.lock().ended_ms, phases);
+        let events = (self.term.sweep_results.lock().ended_ms, phases);
         let versions = (snapshot.revision(), self.term.group_index.version());
         let is_current = basis.as_ref().is_some_and(|basis| {
             basis.events == events && (basis.versions == versions || Instant::now() < basis.expires_at)
@@ -129,14 +129,14 @@ impl SharedCensus {
             let shared = Arc::clone(self);
             // The scan outlives a caller that gives up, so the next caller gets its result.
             let scan = Box::pin(async move {
-                let census = count_devices(&shared.term, &snapshot, BTreeSet::new()).await;
-                let devices: u64 = census.iter().map(|(_, count, _)| count).sum();
+                let group_counts = count_devices(&shared.term, &snapshot, BTreeSet::new()).await;
+                let devices: u64 = group_counts.iter().map(|(_, count, _)| count).sum();
                 let expires_at = Instant::now() + LIFETIME_PER_DEVICE * devices as u32;
-                *shared.last.lock() = Arc::new(census);
+                *shared.last.lock() = Arc::new(group_counts);
                 *basis = Some(Basis { events, versions, expires_at });
             });
             let panics = self.term.raft.panics().clone();
-            let _ = tokio::spawn(async move { panics.catch("census", scan).await }).await;
+            let _ = tokio::spawn(async move { panics.catch("group-counts", scan).await }).await;
         }
         self.last.lock().clone()
     }

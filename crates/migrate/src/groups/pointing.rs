@@ -11,7 +11,7 @@ use berth_reconcile::{Allocation, GroupRow, Term};
 use berth_store::machine::Snapshot;
 use parking_lot::Mutex;
 
-use crate::groups::counts::Census;
+use crate::groups::counts::GroupCounts;
 use crate::members::remember;
 
 /// Maximum groups whose advice waits for a migration.
@@ -37,12 +37,12 @@ impl<'a> Pointer<'a> {
     }
 
     /// Says how many devices the command for `hub` redirects, besides the members of `migration`.
-    pub fn side_effect(&self, census: &Census, hub: HubNo, migration: MigrationNo) -> String {
+    pub fn side_effect(&self, group_counts: &GroupCounts, hub: HubNo, migration: MigrationNo) -> String {
         let name = &self.group.name;
-        if census.is_empty() {
+        if group_counts.is_empty() {
             return format!("the leader is still counting the other devices of `{name}`");
         }
-        let mut others = census.iter().filter(|(class, ..)| {
+        let mut others = group_counts.iter().filter(|(class, ..)| {
             let is_member = class.moved_by.is_some_and(|(no, _)| no == migration);
             class.may_be_in(self.term, self.scope.no, name) && !is_member && class.hub != hub
         });

@@ -1,6 +1,6 @@
 //! Finds the enrollment groups that will take devices from their hubs, and so undo a move or a balance.
 //!
-//! Nothing is stored. Each result compares the groups' last known settings with a census, so it ends when either changes.
+//! Nothing is stored. Each result compares the groups' last known settings with the group counts, so it ends when either changes.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
@@ -16,7 +16,7 @@ use berth_store::machine::Snapshot;
 use futures_util::future::join_all;
 use tokio::time::timeout;
 
-use crate::groups::counts::{Census, Class};
+use crate::groups::counts::{Class, GroupCounts};
 use crate::groups::pointing::{Pointer, restoring_migration};
 use crate::member::groups::{Groups, follows_hub_list, needs_pointing};
 
@@ -42,17 +42,17 @@ async fn find_warnings(term: &Term, groups: &Groups) -> Vec<(ScopeNo, Risk)> {
     if suspects.is_empty() {
         return Vec::new();
     }
-    let census = groups.census.recent().await;
-    let warnings = suspects
-        .iter()
-        .filter_map(|(scope, group)| Some((scope.no, warning(term, &snapshot, &census, scope, group)?)));
+    let group_counts = groups.group_counts.recent().await;
+    let warnings = suspects.iter().filter_map(|(scope, group)| {
+        Some((scope.no, warning(term, &snapshot, &group_counts, scope, group)?))
+    });
     warnings.take(WARNINGS_MAX).collect()
 }
 
 fn warning(
     term: &Term,
     snapshot: &Snapshot,
-    census: &Census,
+    group_counts: &GroupCounts,
     scope: &Scope,
     group: &GroupRow,
 ) -> Option<Risk> {
@@ -60,7 +60,7 @@ fn warning(
     let mut affected = Affected::default();
     let mut if_unlisted = "";
     // DPS has no record of a boxed device. It counts for a scope's only group, unless most devices are enrolled individually.
-    let size: u64 = census
+    let size: u64 = group_counts
         .iter()
         .filter(|(class, ..)| class.is_in(scope.no, &group.name))
         .map(|(_, count, _)| count)
@@ -72,7 +72,7 @@ fn warning(
         Some(_) => class.is_in(scope.no, &group.name) && !group.policy.keeps_hub,
         None => has_unrecorded && class.scope == Some(scope.no) && class.needs_group,
     };
-    for (class, count, example) in census.iter().filter(|(class, ..)| belongs(class)) {
+    for (class, count, example) in group_counts.iter().filter(|(class, ..)| belongs(class)) {
         let Some(hub) = topology.hub(class.hub) else { continue };
         // A retired device is not meant to return to a closed hub.
         let may_leave = class.moved_by.is_some() || (class.is_retired && !topology.accepts_new_devices(hub));
@@ -118,10 +118,10 @@ pub async fn of_retired_members(term: &Term, groups: &Groups, migration: &Migrat
     }
     let snapshot = term.directory.newest();
     let no = migration.head.no;
-    let census = groups.census.recent().await;
+    let group_counts = groups.group_counts.recent().await;
     let mut warnings = Vec::new();
     for (scope, group) in known_groups(term, &snapshot) {
-        let retired = census.iter().find(|(class, ..)| {
+        let retired = group_counts.iter().find(|(class, ..)| {
             class.is_retired && class.moved_by == Some((no, class.hub)) && class.is_in(scope.no, &group.name)
         });
         if let Some(target) = retired.and_then(|(class, ..)| snapshot.topology().hub(class.hub))
@@ -131,7 +131,7 @@ pub async fn of_retired_members(term: &Term, groups: &Groups, migration: &Migrat
                 "retired members can return to another hub until you point the enrollment group `{}` at {}; {}",
                 group.name,
                 target.name,
-                Pointer::new(term, scope, &group).side_effect(&census, target.no, no)
+                Pointer::new(term, scope, &group).side_effect(&group_counts, target.no, no)
             );
             warnings.push(Risk::new(RiskKind::OfGroup, text));
         }
@@ -177,11 +177,11 @@ pub async fn of_balance(term: &Term, groups: &Groups, request: &peer::FindSplitG
     if known.is_empty() {
         return Vec::new();
     }
-    let census = groups.census.current().await;
+    let group_counts = groups.group_counts.current().await;
     let sample = Vec::from_iter(request.sample.iter().filter_map(|member| classify(term, &snapshot, member)));
     known.retain(|(scope, group)| {
         let belongs = |class: &Class| class.may_be_in(term, scope.no, &group.name);
-        let classes = census.iter().filter(|(class, ..)| belongs(class));
+        let classes = group_counts.iter().filter(|(class, ..)| belongs(class));
         let sampled = sample.iter().filter(|(class, _)| belongs(class));
         let mut targets = BTreeSet::from_iter(sampled.clone().map(|(_, target)| *target));
         targets.extend(classes.clone().filter_map(|(class, ..)| target_of(&snapshot, class)));
@@ -189,7 +189,7 @@ pub async fn of_balance(term: &Term, groups: &Groups, request: &peer::FindSplitG
             return targets.len() > 1;
         }
         let Some(target) = targets.first() else {
-            return warning(term, &snapshot, &census, scope, group).is_some();
+            return warning(term, &snapshot, &group_counts, scope, group).is_some();
         };
         let elsewhere = classes.filter(|(class, ..)| class.is_free && class.hub != *target);
         let redirected: u64 = elsewhere.map(|(_, count, _)| count).sum();

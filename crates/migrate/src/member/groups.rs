@@ -25,7 +25,7 @@ use tokio::sync::Mutex;
 use tokio::time::Instant;
 
 use self::listings::ScopeGroups;
-use crate::groups::counts::{Census, SharedCensus};
+use crate::groups::counts::{GroupCounts, SharedGroupCounts};
 use crate::groups::pointing::{Pointer, name_groups};
 use crate::members::remember;
 use crate::status::reasons::Reasons;
@@ -54,7 +54,7 @@ pub struct Groups {
     ids: RegistrationIds,
     reasons: Arc<Reasons>,
     doctor: Arc<Doctor>,
-    pub census: Arc<SharedCensus>,
+    pub group_counts: Arc<SharedGroupCounts>,
     /// Unix time at which a client last asked for the warnings about groups.
     pub asked_ms: AtomicU64,
     /// A read of a scope's groups holds their lock, so concurrent checks share that read.
@@ -64,7 +64,7 @@ pub struct Groups {
 impl Groups {
     pub fn new(term: Arc<Term>, ids: RegistrationIds, reasons: Arc<Reasons>, doctor: Arc<Doctor>) -> Self {
         Self {
-            census: SharedCensus::new(Arc::clone(&term)),
+            group_counts: SharedGroupCounts::new(Arc::clone(&term)),
             asked_ms: AtomicU64::new(0),
             term,
             ids,
@@ -118,10 +118,10 @@ impl Groups {
             && needs_pointing(topology, group, hub)
             && let Some(member) = query.mapping.member
         {
-            let census = self.census.current().await;
+            let group_counts = self.group_counts.current().await;
             let pointer = Pointer::new(&self.term, &query.scope, group);
             let mut advice = vec![format!("run `{}`", pointer.command(&hub.name))];
-            advice.push(pointer.side_effect(&census, hub.no, member.migration));
+            advice.push(pointer.side_effect(&group_counts, hub.no, member.migration));
             advice.extend(pointer.cautions());
             let reason = GROUP_ELSEWHERE.because(&advice.join("; "));
             return Ok(CheckObservation::Group(GroupLever::Blocked(reason, only_hub(topology, group))));
@@ -245,7 +245,7 @@ impl Groups {
     pub async fn blocker(&self, topology: &Topology, migration: &Migration) -> Option<Risk> {
         let direction = MoveDirection::from_migration(migration)?;
         let pending = migration.pending_hubs();
-        let mut census = None;
+        let mut group_counts = None;
         let mut effects = Vec::new();
         let mut names = Vec::new();
         let mut commands = Vec::new();
@@ -261,15 +261,18 @@ impl Groups {
             };
             if pending.contains(&destination.no) && needs_pointing(topology, group, destination) {
                 let pointer = Pointer::new(&self.term, scope, group);
-                if census.is_none() {
-                    census = Some(self.census.recent().await);
+                if group_counts.is_none() {
+                    group_counts = Some(self.group_counts.recent().await);
                 }
-                let census = census.as_ref()?;
+                let group_counts = group_counts.as_ref()?;
                 // A device at a third hub leaves the migration when its mapping is repaired.
-                if direction.is_rollback() && source != memo.source && !has_member(census, migration, memo) {
+                if direction.is_rollback()
+                    && source != memo.source
+                    && !has_member(group_counts, migration, memo)
+                {
                     continue;
                 }
-                effects.push(pointer.side_effect(census, destination.no, migration.head.no));
+                effects.push(pointer.side_effect(group_counts, destination.no, migration.head.no));
                 names.push(&memo.name);
                 commands.push(pointer.command(&destination.name));
                 cautions.extend(pointer.cautions());
@@ -350,9 +353,9 @@ fn only_source(migration: &Migration, target: HubNo) -> Option<HubNo> {
 }
 
 /// Returns true if a listing has shown a member of the migration in the memo's group.
-fn has_member(census: &Census, migration: &Migration, memo: &GroupMemo) -> bool {
+fn has_member(group_counts: &GroupCounts, migration: &Migration, memo: &GroupMemo) -> bool {
     let moved_by = Some((migration.head.no, memo.target));
-    census.iter().any(|(class, ..)| class.moved_by == moved_by && class.is_in(memo.scope, &memo.name))
+    group_counts.iter().any(|(class, ..)| class.moved_by == moved_by && class.is_in(memo.scope, &memo.name))
 }
 
 /// An evacuation deletes records, and a device that has never registered has none.

@@ -18,7 +18,7 @@ pub async fn left_behind(leader: &Leader, snapshot: &Snapshot, migration: &Migra
     let (mut mapped, has_live) = mapped_to(snapshot, migration.head.no, &used).await;
     // A list that leaves live devices was not meant to empty its source, unless the search has added them.
     let is_partial = migration.spec.population == Population::Listed && has_live;
-    if !is_partial || term.swept.lock().searched_moves.contains(&migration.head.no) {
+    if !is_partial || term.sweep_results.lock().searched_moves.contains(&migration.head.no) {
         let has_returned =
             used.iter().all(|hub| leader.health.has_returned(snapshot.topology(), hub, migration));
         // Only an evacuation can select a hub that still has members of another move.

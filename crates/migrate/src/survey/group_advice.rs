@@ -11,7 +11,7 @@ use futures_util::future::join_all;
 
 use super::group_counts::is_emptied;
 use super::{Member, MoveSurvey};
-use crate::groups::counts::Census;
+use crate::groups::counts::GroupCounts;
 use crate::groups::pointing::{Pointer, name_groups};
 use crate::member::groups::needs_pointing;
 
@@ -48,14 +48,14 @@ impl MoveSurvey<'_> {
         if groups.is_empty() {
             return None;
         }
-        let census = self.take_census().await;
+        let group_counts = self.count_groups().await;
         let mut risk = Risk::new(RiskKind::OfGroup, "");
         let mut names = Vec::new();
         let mut others = BTreeSet::new();
         let mut shares = Vec::new();
         let mut cautions = BTreeSet::new();
         for (scope, group) in groups {
-            let mut routes = self.routes_of(scope, group, members, &census);
+            let mut routes = self.routes_of(scope, group, members, &group_counts);
             let Some((destination, (origin, example))) = routes.pop_first() else { continue };
             let destination = self.snapshot.topology().hub(destination)?;
             if !routes.is_empty() {
@@ -73,7 +73,7 @@ impl MoveSurvey<'_> {
                     undo_command: pointer.undo_command(),
                 };
                 risk.undo_commands.push(self.keep_undo_command(memo, example));
-                let redirected = census.iter().filter(|(class, ..)| {
+                let redirected = group_counts.iter().filter(|(class, ..)| {
                     class.may_be_in(self.term, scope.no, &group.name)
                         && !class.is_member
                         && class.hub != destination.no
@@ -86,9 +86,9 @@ impl MoveSurvey<'_> {
         let mut sentences = Vec::new();
         if !names.is_empty() {
             let known: u64 =
-                census.iter().filter(|(class, ..)| class.is_member).map(|(_, count, _)| count).sum();
+                group_counts.iter().filter(|(class, ..)| class.is_member).map(|(_, count, _)| count).sum();
             let count: u64 = others.iter().map(|(_, count, _)| count).sum();
-            // The census counts the members that it does not know as other devices. The sample shows their share.
+            // Unknown members count as other devices. The sample shows their share.
             let read = Vec::from_iter(members.iter().filter(|member| member.dps_error.is_none()));
             let waiting = read.iter().filter(|member| member.hop.has(RiskKind::OfGroup)).count();
             let hidden = Affected::extrapolate(
@@ -119,7 +119,7 @@ impl MoveSurvey<'_> {
         scope: &Scope,
         group: &GroupRow,
         members: &[Member<'s>],
-        census: &Census,
+        group_counts: &GroupCounts,
     ) -> Routes<'s> {
         let mut routes = Routes::new();
         for member in members.iter().filter(|member| {
@@ -145,7 +145,7 @@ impl MoveSurvey<'_> {
         for pair in &self.request.pairs {
             let Some((origin, destination)) = self.hub(&pair.from).zip(self.hub(&pair.to)) else { continue };
             let find = |hash| {
-                census.iter().find(|(class, ..)| {
+                group_counts.iter().find(|(class, ..)| {
                     class.is_member
                         && class.hub == origin.no
                         && class.scope == Some(scope.no)
@@ -157,7 +157,7 @@ impl MoveSurvey<'_> {
             } else if !is_listed
                 && may_have_groups
                 && find(None).is_some()
-                && is_emptied(origin, census)
+                && is_emptied(origin, group_counts)
                 && group.policy.hub_instead_of(&origin.name).is_none()
             {
                 routes.entry(destination.no).or_insert((origin, None));

@@ -14,7 +14,7 @@ use berth_consensus::fence::{FenceError, WritePermit};
 use berth_consensus::raft::Clock;
 use berth_core::migration::{EndpointKind, EndpointSetting, TRAFFIC_STEPS_MAX, TrafficStep};
 use berth_core::token_bucket::{RefillRate, TokenBucket};
-use berth_reconcile::{AuthorityError, AzureConfig, ReconcileMetrics, classify_error, millis};
+use berth_reconcile::{AzureApiError, AzureConfig, ReconcileMetrics, classify_error, millis};
 use parking_lot::Mutex;
 
 /// Shared by all profiles, and far below ARM's limit per caller and subscription (ARM, request limits and
@@ -53,8 +53,8 @@ pub(crate) enum ArmError {
     /// The endpoint, profile or resource group does not exist.
     Missing(String),
     /// The write may have been applied.
-    OutcomeUnknown(AuthorityError),
-    Failed(AuthorityError),
+    OutcomeUnknown(AzureApiError),
+    Failed(AzureApiError),
 }
 
 impl ArmClient {
@@ -128,7 +128,7 @@ impl ArmClient {
         let response = service.profile().await;
         let profile = self.finish_call(GET_PROFILE, response, false)?;
         profile.properties.dns_config.and_then(|dns| dns.ttl).ok_or_else(|| {
-            ArmError::Failed(AuthorityError::InvalidResponse("the profile has no DNS TTL".to_owned()))
+            ArmError::Failed(AzureApiError::InvalidResponse("the profile has no DNS TTL".to_owned()))
         })
     }
 
@@ -156,7 +156,7 @@ impl ArmClient {
     fn service(&self, step: &TrafficStep) -> Result<(Service, ArmName), ArmError> {
         let name = |name: &berth_core::ArmName| {
             ArmName::new(name.as_str())
-                .map_err(|error| ArmError::Failed(AuthorityError::InvalidResponse(error.to_string())))
+                .map_err(|error| ArmError::Failed(AzureApiError::InvalidResponse(error.to_string())))
         };
         let profile = ProfileName {
             subscription: name(&step.profile.subscription)?,
@@ -194,7 +194,7 @@ impl ArmClient {
         let is_unknown = is_write && error.outcome_unknown();
         let error = classify_error(error);
         self.metrics.record_azure_call(operation, if is_missing { "missing" } else { error.metric_label() });
-        if let AuthorityError::Throttled { retry_after, .. } = &error {
+        if let AzureApiError::Throttled { retry_after, .. } = &error {
             let wait = retry_after.unwrap_or(THROTTLED_DEFAULT).min(THROTTLED_MAX);
             self.bucket.lock().back_off(self.now_ms(), wait);
         }

@@ -11,13 +11,13 @@ use berth_core::reconcile::{ObservedIdentity, ObservedRegistration};
 use berth_core::{DeviceId, HubName, RegistrationId, Scope};
 use futures_util::future::BoxFuture;
 
-use super::errors::{AuthorityError, unless_missing};
+use super::errors::{AzureApiError, unless_missing};
 use super::listing::{Cursor, EnrollmentRow, GroupRow, IdentityRow, Listing, RegistrationRow};
 
 /// Maximum enrollments per bulk request (DPS REST API, bulk enrollment operations).
 pub const BULK_WRITE_MAX: usize = 10;
 
-pub type AuthorityFuture<'a, T> = BoxFuture<'a, Result<T, AuthorityError>>;
+pub type AzureApiFuture<'a, T> = BoxFuture<'a, Result<T, AzureApiError>>;
 
 /// Returns a permit for one write that starts immediately.
 pub type MayWrite<'a> = dyn Fn() -> Result<WritePermit, FenceError> + Send + Sync + 'a;
@@ -28,13 +28,13 @@ pub type MayWrite<'a> = dyn Fn() -> Result<WritePermit, FenceError> + Send + Syn
 /// caller has charged the budget for one. As an exception, a request that DPS refuses for its API version or for a
 /// hub's host name is repeated with the alternative.
 #[allow(unused_variables, reason = "the default methods ignore their arguments")]
-pub trait Authority: Send + Sync + 'static {
+pub trait AzureApi: Send + Sync + 'static {
     /// The state in [`Self::read_registration`]. A mock can script it without a whole record.
     fn registration<'a>(
         &'a self,
         scope: &'a Scope,
         id: &'a RegistrationId,
-    ) -> AuthorityFuture<'a, Option<ObservedRegistration>> {
+    ) -> AzureApiFuture<'a, Option<ObservedRegistration>> {
         Box::pin(async move { Ok(self.read_registration(scope, id).await?.map(|record| record.state)) })
     }
 
@@ -43,7 +43,7 @@ pub trait Authority: Send + Sync + 'static {
         &'a self,
         scope: &'a Scope,
         id: &'a RegistrationId,
-    ) -> AuthorityFuture<'a, Option<ObservedRegistration>> {
+    ) -> AzureApiFuture<'a, Option<ObservedRegistration>> {
         Box::pin(async move { Ok(self.read_enrollment(scope, id).await?.map(|record| record.state)) })
     }
 
@@ -51,7 +51,7 @@ pub trait Authority: Send + Sync + 'static {
         &'a self,
         hub: &'a HubName,
         device: &'a DeviceId,
-    ) -> AuthorityFuture<'a, ObservedIdentity> {
+    ) -> AzureApiFuture<'a, ObservedIdentity> {
         unsupported("identities")
     }
 
@@ -60,12 +60,12 @@ pub trait Authority: Send + Sync + 'static {
         &'a self,
         hub: &'a HubName,
         device: &'a id::DeviceId,
-    ) -> AuthorityFuture<'a, Option<hub::Identity>> {
+    ) -> AzureApiFuture<'a, Option<hub::Identity>> {
         Box::pin(async move { unless_missing(self.hub_service(hub).await?.identity(device).await) })
     }
 
     /// Returns `None` if the hub does not find the device.
-    fn twin<'a>(&'a self, hub: &'a HubName, device: &'a id::DeviceId) -> AuthorityFuture<'a, Option<Twin>> {
+    fn twin<'a>(&'a self, hub: &'a HubName, device: &'a id::DeviceId) -> AzureApiFuture<'a, Option<Twin>> {
         Box::pin(async move { unless_missing(self.hub_service(hub).await?.twin(device).await) })
     }
 
@@ -74,16 +74,12 @@ pub trait Authority: Send + Sync + 'static {
         &'a self,
         scope: &'a Scope,
         id: &'a RegistrationId,
-    ) -> AuthorityFuture<'a, Option<EnrollmentRecord>> {
+    ) -> AzureApiFuture<'a, Option<EnrollmentRecord>> {
         unsupported("enrollments")
     }
 
     /// Adds the symmetric keys to `record`. Reads omit them, but a write replaces the whole enrollment.
-    fn read_keys<'a>(
-        &'a self,
-        scope: &'a Scope,
-        record: &'a mut EnrollmentRecord,
-    ) -> AuthorityFuture<'a, ()> {
+    fn read_keys<'a>(&'a self, scope: &'a Scope, record: &'a mut EnrollmentRecord) -> AzureApiFuture<'a, ()> {
         unsupported("keys")
     }
 
@@ -95,7 +91,7 @@ pub trait Authority: Send + Sync + 'static {
         changes: Vec<(EnrollmentRecord, HubName)>,
         method: WriteMethod,
         permit: &'a MayWrite<'a>,
-    ) -> AuthorityFuture<'a, SkippedWrites> {
+    ) -> AzureApiFuture<'a, SkippedWrites> {
         unsupported("writes")
     }
 
@@ -104,7 +100,7 @@ pub trait Authority: Send + Sync + 'static {
         &'a self,
         scope: &'a Scope,
         id: &'a RegistrationId,
-    ) -> AuthorityFuture<'a, Option<RegistrationRecord>> {
+    ) -> AzureApiFuture<'a, Option<RegistrationRecord>> {
         unsupported("registration records")
     }
 
@@ -115,7 +111,7 @@ pub trait Authority: Send + Sync + 'static {
         scope: &'a Scope,
         record: &'a RegistrationRecord,
         permit: &'a MayWrite<'a>,
-    ) -> AuthorityFuture<'a, bool> {
+    ) -> AzureApiFuture<'a, bool> {
         unsupported("deletions")
     }
 
@@ -125,7 +121,7 @@ pub trait Authority: Send + Sync + 'static {
         hub: &'a HubName,
         device: &'a DeviceId,
         method: &'a str,
-    ) -> AuthorityFuture<'a, ()> {
+    ) -> AzureApiFuture<'a, ()> {
         unsupported("direct methods")
     }
 
@@ -136,7 +132,7 @@ pub trait Authority: Send + Sync + 'static {
         device: &'a DeviceId,
         (property, value): (&'a str, &'a str),
         within: Duration,
-    ) -> AuthorityFuture<'a, ()> {
+    ) -> AzureApiFuture<'a, ()> {
         unsupported("twins")
     }
 
@@ -146,7 +142,7 @@ pub trait Authority: Send + Sync + 'static {
     }
 
     /// Returns a client for calls that need whole identities or twins. It makes no call itself.
-    fn hub_service<'a>(&'a self, hub: &'a HubName) -> AuthorityFuture<'a, hub::Service> {
+    fn hub_service<'a>(&'a self, hub: &'a HubName) -> AzureApiFuture<'a, hub::Service> {
         unsupported("hub calls")
     }
 
@@ -155,7 +151,7 @@ pub trait Authority: Send + Sync + 'static {
         &'a self,
         scope: &'a Scope,
         cursor: Option<&Cursor>,
-    ) -> AuthorityFuture<'a, Listing<EnrollmentRow>> {
+    ) -> AzureApiFuture<'a, Listing<EnrollmentRow>> {
         unsupported("listings")
     }
 
@@ -164,7 +160,7 @@ pub trait Authority: Send + Sync + 'static {
         &'a self,
         scope: &'a Scope,
         cursor: Option<&Cursor>,
-    ) -> AuthorityFuture<'a, Listing<GroupRow>> {
+    ) -> AzureApiFuture<'a, Listing<GroupRow>> {
         unsupported("listings")
     }
 
@@ -173,7 +169,7 @@ pub trait Authority: Send + Sync + 'static {
         scope: &'a Scope,
         group: &str,
         cursor: Option<&Cursor>,
-    ) -> AuthorityFuture<'a, Listing<RegistrationRow>> {
+    ) -> AzureApiFuture<'a, Listing<RegistrationRow>> {
         unsupported("listings")
     }
 
@@ -181,15 +177,13 @@ pub trait Authority: Send + Sync + 'static {
         &'a self,
         hub: &'a HubName,
         cursor: Option<&Cursor>,
-    ) -> AuthorityFuture<'a, Listing<IdentityRow>> {
+    ) -> AzureApiFuture<'a, Listing<IdentityRow>> {
         unsupported("listings")
     }
 }
 
-fn unsupported<'a, T>(feature: &'static str) -> AuthorityFuture<'a, T> {
-    Box::pin(
-        async move { Err(AuthorityError::NoAccess(format!("this authority does not support {feature}"))) },
-    )
+fn unsupported<'a, T>(feature: &'static str) -> AzureApiFuture<'a, T> {
+    Box::pin(async move { Err(AzureApiError::NoAccess(format!("this api does not support {feature}"))) })
 }
 
 /// An individual enrollment as DPS returned it.

@@ -1,4 +1,4 @@
-//! Implements [`Authority`] with Azure's REST APIs.
+//! Implements [`AzureApi`] with Azure's REST APIs.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -22,11 +22,11 @@ use parking_lot::Mutex;
 use serde_json::Value;
 
 use super::api::{
-    Authority, AuthorityFuture, EnrollmentRecord, MayWrite, RegistrationRecord, SkippedWrites, WriteMethod,
+    AzureApi, AzureApiFuture, EnrollmentRecord, MayWrite, RegistrationRecord, SkippedWrites, WriteMethod,
     observe_identity, recorded_hub,
 };
 use super::enrollment_writer::{EnrollmentWriter, listed_hubs, parse_hubs};
-use super::errors::{AuthorityError, classify_error, classify_hub_error};
+use super::errors::{AzureApiError, classify_error, classify_hub_error};
 use super::listing::{Cursor, EnrollmentRow, GroupRow, IdentityRow, Listing, PAGE_ROWS, RegistrationRow};
 use crate::node::config::{AzureConfig, LiveHubCredentials};
 use crate::node::scope_access::AllowedCredentials;
@@ -45,7 +45,7 @@ const DEVICE_DISCONNECTED: u32 = 404_104;
 const STATUS_CHARS_MAX: usize = 20;
 
 /// A client for the DPS instances and hubs of the topology.
-pub struct AzureAuthority {
+pub struct HttpAzureApi {
     client: Client,
     hub_credentials: LiveHubCredentials,
     allowed_credentials: AllowedCredentials,
@@ -61,14 +61,14 @@ struct ServiceCache {
     hubs: BTreeMap<HubName, (HubEntry, hub::Service)>,
 }
 
-impl AzureAuthority {
+impl HttpAzureApi {
     /// Creates a client without calling Azure or reading credentials. Fails on an invalid address or
     /// certificate file.
     pub fn new(config: &AzureConfig) -> Result<Self, EndpointError> {
         Self::with_runtime(config, Arc::new(System::new()))
     }
 
-    /// Like [`AzureAuthority::new`], with an injected clock and random source.
+    /// Like [`HttpAzureApi::new`], with an injected clock and random source.
     pub fn with_runtime(config: &AzureConfig, runtime: Arc<dyn ClientClock>) -> Result<Self, EndpointError> {
         let endpoints = config.endpoints()?;
         let transport = Transport::new(endpoints.clone())?;
@@ -92,9 +92,8 @@ impl AzureAuthority {
         Self { hub_credentials: live, ..self }
     }
 
-    async fn dps(&self, scope: &Scope) -> Result<dps::Service, AuthorityError> {
-        let no_access =
-            |problem: &str| AuthorityError::NoAccess(format!("scope `{}`: {problem}", scope.name));
+    async fn dps(&self, scope: &Scope) -> Result<dps::Service, AzureApiError> {
+        let no_access = |problem: &str| AzureApiError::NoAccess(format!("scope `{}`: {problem}", scope.name));
         let reference = CredentialRef::parse(&scope.credential_ref).map_err(|problem| no_access(&problem))?;
         // A cached credential reads its file again, so it needs the check too.
         self.allowed_credentials.check_file(&reference).await.map_err(no_access)?;
@@ -116,8 +115,8 @@ impl AzureAuthority {
         Ok(service)
     }
 
-    async fn hub(&self, name: &HubName) -> Result<hub::Service, AuthorityError> {
-        let no_access = |problem: String| AuthorityError::NoAccess(format!("hub `{name}`: {problem}"));
+    async fn hub(&self, name: &HubName) -> Result<hub::Service, AzureApiError> {
+        let no_access = |problem: String| AzureApiError::NoAccess(format!("hub `{name}`: {problem}"));
         let host = id::HostName::new(name.as_str()).map_err(|error| no_access(error.to_string()))?;
         let entry = self.credentials.hub_entry(&self.hub_credentials.0.read().table, &host);
         let entry = entry.map_err(|error| no_access(error.problem))?;
@@ -133,15 +132,15 @@ impl AzureAuthority {
     }
 }
 
-impl Authority for AzureAuthority {
+impl AzureApi for HttpAzureApi {
     fn identity<'a>(
         &'a self,
         hub: &'a HubName,
         device: &'a DeviceId,
-    ) -> AuthorityFuture<'a, ObservedIdentity> {
+    ) -> AzureApiFuture<'a, ObservedIdentity> {
         Box::pin(async move {
             let azure_id = id::DeviceId::new(device.as_str())
-                .map_err(|e| AuthorityError::InvalidResponse(e.to_string()))?;
+                .map_err(|e| AzureApiError::InvalidResponse(e.to_string()))?;
             match self.hub(hub).await?.identity(&azure_id).await {
                 Ok(identity) => Ok(observe_identity(&identity)),
                 Err(error) if error.is_device_not_found() => Ok(ObservedIdentity::Missing),
@@ -155,7 +154,7 @@ impl Authority for AzureAuthority {
         self.credentials.hub_entry(&self.hub_credentials.0.read().table, &host).is_ok()
     }
 
-    fn hub_service<'a>(&'a self, hub: &'a HubName) -> AuthorityFuture<'a, hub::Service> {
+    fn hub_service<'a>(&'a self, hub: &'a HubName) -> AzureApiFuture<'a, hub::Service> {
         Box::pin(self.hub(hub))
     }
 
@@ -163,7 +162,7 @@ impl Authority for AzureAuthority {
         &'a self,
         scope: &'a Scope,
         id: &'a RegistrationId,
-    ) -> AuthorityFuture<'a, Option<EnrollmentRecord>> {
+    ) -> AzureApiFuture<'a, Option<EnrollmentRecord>> {
         Box::pin(async move {
             let azure_id = registration_id(id)?;
             let enrollment = match self.dps(scope).await?.enrollment(&azure_id).await {
@@ -172,7 +171,7 @@ impl Authority for AzureAuthority {
                 Err(error) => return Err(classify_error(error)),
             };
             if enrollment.etag.is_none() {
-                return Err(AuthorityError::InvalidResponse(format!("enrollment `{azure_id}` has no etag")));
+                return Err(AzureApiError::InvalidResponse(format!("enrollment `{azure_id}` has no etag")));
             }
             let (state, policy) =
                 (embedded_registration(&azure_id, &enrollment)?, enrollment_policy(&enrollment));
@@ -185,18 +184,14 @@ impl Authority for AzureAuthority {
         })
     }
 
-    fn read_keys<'a>(
-        &'a self,
-        scope: &'a Scope,
-        record: &'a mut EnrollmentRecord,
-    ) -> AuthorityFuture<'a, ()> {
+    fn read_keys<'a>(&'a self, scope: &'a Scope, record: &'a mut EnrollmentRecord) -> AzureApiFuture<'a, ()> {
         Box::pin(async move {
             let azure_id = registration_id(&record.registration)?;
             let attestation = self.dps(scope).await?.attestation(&azure_id).await.map_err(classify_error)?;
             let primary = attestation.symmetric_key.as_ref().and_then(|keys| keys.primary.as_ref());
             if primary.is_none_or(|key| key.expose().is_empty()) {
                 let problem = "DPS returned the enrollment without its primary key, so a write could replace the keys; change its hub in the Azure portal";
-                return Err(AuthorityError::InvalidResponse(problem.to_owned()));
+                return Err(AzureApiError::InvalidResponse(problem.to_owned()));
             }
             if let Some(body) = &mut record.body {
                 body.attestation.merge_keys(attestation);
@@ -211,7 +206,7 @@ impl Authority for AzureAuthority {
         changes: Vec<(EnrollmentRecord, HubName)>,
         method: WriteMethod,
         permit: &'a MayWrite<'a>,
-    ) -> AuthorityFuture<'a, SkippedWrites> {
+    ) -> AzureApiFuture<'a, SkippedWrites> {
         let mut changes: Vec<_> =
             changes.into_iter().filter_map(|(record, hub)| Some((*record.body?, hub))).collect();
         Box::pin(async move {
@@ -229,7 +224,7 @@ impl Authority for AzureAuthority {
         &'a self,
         scope: &'a Scope,
         id: &'a RegistrationId,
-    ) -> AuthorityFuture<'a, Option<RegistrationRecord>> {
+    ) -> AzureApiFuture<'a, Option<RegistrationRecord>> {
         Box::pin(async move {
             let azure_id = registration_id(id)?;
             let body = match self.dps(scope).await?.registration(&azure_id).await {
@@ -250,11 +245,10 @@ impl Authority for AzureAuthority {
         scope: &'a Scope,
         record: &'a RegistrationRecord,
         permit: &'a MayWrite<'a>,
-    ) -> AuthorityFuture<'a, bool> {
+    ) -> AzureApiFuture<'a, bool> {
         Box::pin(async move {
             let (azure_id, service) = (registration_id(&record.id)?, self.dps(scope).await?);
-            let no_etag =
-                || AuthorityError::InvalidResponse(format!("registration `{azure_id}` has no etag"));
+            let no_etag = || AzureApiError::InvalidResponse(format!("registration `{azure_id}` has no etag"));
             let if_match = IfMatch::Etag(record.body.etag.clone().ok_or_else(no_etag)?);
             match service.within(permit()?.timeout).delete_registration(&azure_id, &if_match).await {
                 Ok(()) => Ok(true),
@@ -274,24 +268,24 @@ impl Authority for AzureAuthority {
         hub: &'a HubName,
         device: &'a DeviceId,
         method: &'a str,
-    ) -> AuthorityFuture<'a, ()> {
+    ) -> AzureApiFuture<'a, ()> {
         Box::pin(async move {
             let azure_id = id::DeviceId::new(device.as_str())
-                .map_err(|e| AuthorityError::InvalidResponse(e.to_string()))?;
+                .map_err(|e| AzureApiError::InvalidResponse(e.to_string()))?;
             let call =
                 MethodCall { response_timeout_s: Some(NUDGE_TIMEOUT_SECONDS), ..MethodCall::new(method) };
             match self.hub(hub).await?.invoke(&azure_id, &call).await {
                 Ok(response) if response.status < 400 => Ok(()),
-                Ok(response) => Err(AuthorityError::Undelivered(format!(
+                Ok(response) => Err(AzureApiError::Undelivered(format!(
                     "the device answered the method `{method}` with status {}; check that its firmware has this method",
                     response.status
                 ))),
-                Err(AzureError::NotOnline { .. }) => Err(AuthorityError::DeviceOffline),
+                Err(AzureError::NotOnline { .. }) => Err(AzureApiError::DeviceOffline),
                 Err(error) if matches!(error.code(), Some(DEVICE_TIMED_OUT | DEVICE_DISCONNECTED)) => {
-                    Err(AuthorityError::DeviceSilent)
+                    Err(AzureApiError::DeviceSilent)
                 }
                 Err(error) if error.is_device_not_found() => {
-                    Err(AuthorityError::Undelivered(error.to_string()))
+                    Err(AzureApiError::Undelivered(error.to_string()))
                 }
                 Err(error) => Err(classify_hub_error(error)),
             }
@@ -304,10 +298,10 @@ impl Authority for AzureAuthority {
         device: &'a DeviceId,
         (property, value): (&'a str, &'a str),
         within: Duration,
-    ) -> AuthorityFuture<'a, ()> {
+    ) -> AzureApiFuture<'a, ()> {
         Box::pin(async move {
             let azure_id = id::DeviceId::new(device.as_str())
-                .map_err(|e| AuthorityError::InvalidResponse(e.to_string()))?;
+                .map_err(|e| AzureApiError::InvalidResponse(e.to_string()))?;
             let desired = serde_json::json!({ property: value });
             let change = TwinChange { desired: Some(desired), tags: None };
             // A patch leaves the rest of the twin unchanged, so it needs no etag.
@@ -321,7 +315,7 @@ impl Authority for AzureAuthority {
         &'a self,
         scope: &'a Scope,
         cursor: Option<&Cursor>,
-    ) -> AuthorityFuture<'a, Listing<EnrollmentRow>> {
+    ) -> AzureApiFuture<'a, Listing<EnrollmentRow>> {
         let query = page_query("SELECT * FROM enrollments", cursor);
         Box::pin(async move {
             let pages = self.dps(scope).await?.enrollments(query?);
@@ -346,7 +340,7 @@ impl Authority for AzureAuthority {
         &'a self,
         scope: &'a Scope,
         cursor: Option<&Cursor>,
-    ) -> AuthorityFuture<'a, Listing<GroupRow>> {
+    ) -> AzureApiFuture<'a, Listing<GroupRow>> {
         let query = page_query("SELECT * FROM enrollmentGroups", cursor);
         Box::pin(async move {
             let pages = self.dps(scope).await?.groups(query?);
@@ -377,10 +371,10 @@ impl Authority for AzureAuthority {
         scope: &'a Scope,
         group: &str,
         cursor: Option<&Cursor>,
-    ) -> AuthorityFuture<'a, Listing<RegistrationRow>> {
+    ) -> AzureApiFuture<'a, Listing<RegistrationRow>> {
         let query = page_query("SELECT *", cursor);
         let group = id::EnrollmentGroupId::new(group)
-            .map_err(|error| AuthorityError::InvalidResponse(error.to_string()));
+            .map_err(|error| AzureApiError::InvalidResponse(error.to_string()));
         Box::pin(async move {
             let pages = self.dps(scope).await?.registrations(&group?, query?);
             first_page(pages, classify_error, |state| {
@@ -401,7 +395,7 @@ impl Authority for AzureAuthority {
         &'a self,
         hub: &'a HubName,
         cursor: Option<&Cursor>,
-    ) -> AuthorityFuture<'a, Listing<IdentityRow>> {
+    ) -> AzureApiFuture<'a, Listing<IdentityRow>> {
         let query = page_query(IDENTITIES_QUERY, cursor);
         Box::pin(async move {
             let pages = self.hub(hub).await?.rows(query?);
@@ -425,7 +419,7 @@ impl Authority for AzureAuthority {
 fn embedded_registration(
     azure_id: &id::RegistrationId,
     enrollment: &IndividualEnrollment,
-) -> Result<ObservedRegistration, AuthorityError> {
+) -> Result<ObservedRegistration, AzureApiError> {
     if enrollment.provisioning_status == Some(ProvisioningStatus::Disabled) {
         return Ok(ObservedRegistration::Disabled);
     }
@@ -470,25 +464,25 @@ fn reprovisioning(policy: Option<&ReprovisionPolicy>) -> EnrollmentPolicy {
 }
 
 /// Builds the query for the page at `cursor`.
-pub(super) fn page_query(text: &str, cursor: Option<&Cursor>) -> Result<Query, AuthorityError> {
+pub(super) fn page_query(text: &str, cursor: Option<&Cursor>) -> Result<Query, AzureApiError> {
     let query = Query::new(text).page_items(PAGE_ROWS).pages_max(1);
     let Some(Cursor(token)) = cursor else { return Ok(query) };
     let next = Continuation::new(token)
-        .ok_or_else(|| AuthorityError::InvalidResponse("invalid continuation token".to_owned()))?;
+        .ok_or_else(|| AzureApiError::InvalidResponse("invalid continuation token".to_owned()))?;
     Ok(query.from(next))
 }
 
 /// Reads only the first page, because each page costs a request. If `read` rejects a row, it names the field.
 pub(super) async fn first_page<T, R>(
     pages: impl Stream<Item = Result<Page<T>, AzureError>>,
-    classify: fn(AzureError) -> AuthorityError,
+    classify: fn(AzureError) -> AzureApiError,
     read: impl Fn(&T) -> Result<R, &'static str>,
-) -> Result<Listing<R>, AuthorityError> {
+) -> Result<Listing<R>, AzureApiError> {
     let first = std::pin::pin!(pages).next().await;
     let page = match first {
         Some(Ok(page)) => page,
         Some(Err(error)) => return Err(classify(error)),
-        None => return Err(AuthorityError::InvalidResponse("the listing returned no page".to_owned())),
+        None => return Err(AzureApiError::InvalidResponse("the listing returned no page".to_owned())),
     };
     let mut rows = Vec::new();
     let mut invalid_fields = BTreeSet::new();
@@ -505,8 +499,8 @@ pub(super) async fn first_page<T, R>(
     Ok(Listing { rows, malformed, next: page.next.map(|next| Cursor(next.as_str().to_owned())) })
 }
 
-fn registration_id(id: &RegistrationId) -> Result<id::RegistrationId, AuthorityError> {
-    id::RegistrationId::new(id.as_str()).map_err(|error| AuthorityError::InvalidResponse(error.to_string()))
+fn registration_id(id: &RegistrationId) -> Result<id::RegistrationId, AzureApiError> {
+    id::RegistrationId::new(id.as_str()).map_err(|error| AzureApiError::InvalidResponse(error.to_string()))
 }
 
 /// Like [`parse_registration`], but the error is the name of the field.
@@ -528,17 +522,17 @@ fn listed_registration(
 fn parse_registration(
     azure_id: &id::RegistrationId,
     state: &RegistrationState,
-) -> Result<ObservedRegistration, AuthorityError> {
+) -> Result<ObservedRegistration, AzureApiError> {
     // The client checks this for single reads, but not for listings.
     if state.registration_id.as_ref().is_some_and(|actual| actual != azure_id) {
-        return Err(AuthorityError::InvalidResponse(format!(
+        return Err(AzureApiError::InvalidResponse(format!(
             "the state of registration `{azure_id}` has another registration ID"
         )));
     }
     let lacks = |field: &str| {
-        AuthorityError::InvalidResponse(format!("registration `{azure_id}` is assigned, without {field}"))
+        AzureApiError::InvalidResponse(format!("registration `{azure_id}` is assigned, without {field}"))
     };
-    let illegal = |error: berth_core::IdError| AuthorityError::InvalidResponse(error.to_string());
+    let illegal = |error: berth_core::IdError| AzureApiError::InvalidResponse(error.to_string());
     let updated = state.last_updated_date_time_utc.and_then(|at| at.since_unix());
     let updated = updated.map(|at| Timestamp(u64::try_from(at.as_millis()).unwrap_or(u64::MAX)));
     Ok(match &state.status {
@@ -560,7 +554,7 @@ fn parse_registration(
             let is_plain =
                 word.len() <= STATUS_CHARS_MAX && word.bytes().all(|byte| byte.is_ascii_lowercase());
             let shown = if is_plain { format!(" `{word}`") } else { String::new() };
-            return Err(AuthorityError::InvalidResponse(format!(
+            return Err(AzureApiError::InvalidResponse(format!(
                 "registration `{azure_id}` has an unknown status{shown}"
             )));
         }

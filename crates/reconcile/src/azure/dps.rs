@@ -25,15 +25,15 @@ impl Azure {
         id: &RegistrationId,
         priority: Priority,
     ) -> QueryResult<ObservedRegistration> {
-        let authority = &self.access.authority;
+        let api = &self.access.api;
         let gate = self.registration_gate(scope, priority)?;
         gate.acquire(GET_REGISTRATION, DPS_OPERATIONS, priority).await?;
-        let record = gate.send(GET_REGISTRATION, authority.registration(scope, id)).await;
+        let record = gate.send(GET_REGISTRATION, api.registration(scope, id)).await;
         if let Some(result) = record.transpose() {
             gate.refund();
             return result;
         }
-        let state = gate.send(GET_ENROLLMENT, authority.enrollment(scope, id)).await?;
+        let state = gate.send(GET_ENROLLMENT, api.enrollment(scope, id)).await?;
         Ok(state.unwrap_or(ObservedRegistration::NotEnrolled))
     }
 
@@ -49,7 +49,7 @@ impl Azure {
         id: &RegistrationId,
         priority: Priority,
     ) -> QueryResult<Option<RegistrationRecord>> {
-        let read = || self.access.authority.read_registration(scope, id);
+        let read = || self.access.api.read_registration(scope, id);
         self.registration_gate(scope, priority)?.call(GET_REGISTRATION, priority, read).await
     }
 
@@ -60,7 +60,7 @@ impl Azure {
         id: &RegistrationId,
         priority: Priority,
     ) -> QueryResult<Option<EnrollmentRecord>> {
-        let read = || self.access.authority.read_enrollment(scope, id);
+        let read = || self.access.api.read_enrollment(scope, id);
         self.dps_gate(scope)
             .with_report_share(GET_ENROLLMENT, 1, priority)?
             .call(GET_ENROLLMENT, priority, read)
@@ -78,18 +78,18 @@ impl Azure {
             return Ok(());
         }
         self.dps_gate(scope)
-            .call("get attestation", priority, || self.access.authority.read_keys(scope, record))
+            .call("get attestation", priority, || self.access.api.read_keys(scope, record))
             .await
     }
 
     pub fn list_enrollments<'a>(&'a self, scope: &'a Scope, priority: Priority) -> Pages<'a, EnrollmentRow> {
         Pages::new(self.dps_gate(scope), "query enrollments", priority, |cursor| {
-            self.access.authority.enrollments(scope, cursor)
+            self.access.api.enrollments(scope, cursor)
         })
     }
 
     pub fn list_groups<'a>(&'a self, scope: &'a Scope, priority: Priority) -> Pages<'a, GroupRow> {
-        let fetch = |cursor: Option<&Cursor>| self.access.authority.groups(scope, cursor);
+        let fetch = |cursor: Option<&Cursor>| self.access.api.groups(scope, cursor);
         Pages::new(self.dps_gate(scope), "query groups", priority, fetch).at_most_rows(GROUPS_MAX)
     }
 
@@ -100,7 +100,7 @@ impl Azure {
         priority: Priority,
     ) -> Pages<'a, RegistrationRow> {
         Pages::new(self.dps_gate(scope), "query registrations", priority, |cursor| {
-            self.access.authority.registrations(scope, group, cursor)
+            self.access.api.registrations(scope, group, cursor)
         })
     }
 
@@ -114,7 +114,7 @@ impl Azure {
     ) -> QueryResult<SkippedWrites> {
         let permit = || self.permit_if(is_wanted());
         permit().inspect_err(|_| self.node.metrics.record_azure_call(method.metric_label(), "fenced"))?;
-        let write = self.access.authority.write_enrollments(scope, changes, method, &permit);
+        let write = self.access.api.write_enrollments(scope, changes, method, &permit);
         self.write_gate(scope).send(method.metric_label(), write).await
     }
 
@@ -126,7 +126,7 @@ impl Azure {
         is_wanted: impl Fn() -> bool + Sync,
     ) -> QueryResult<bool> {
         let permit = || self.permit_if(is_wanted());
-        let delete = || self.access.authority.delete_registration(scope, record, &permit);
+        let delete = || self.access.api.delete_registration(scope, record, &permit);
         self.dps_gate(scope).call("delete registration", Priority::Immediate, delete).await
     }
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 use berth_core::{Scope, ScopeNo};
 use parking_lot::Mutex;
 
-use super::errors::AuthorityError;
+use super::errors::AzureApiError;
 
 /// An instance is down after this many failures in a row, which span [`DURATION_MIN`].
 const FAILURES_MIN: u32 = 3;
@@ -41,15 +41,15 @@ impl FailedCalls {
 }
 
 impl DpsFailures {
-    pub(super) fn record(&self, scope: ScopeNo, error: Option<&AuthorityError>, call: Range<Duration>) {
+    pub(super) fn record(&self, scope: ScopeNo, error: Option<&AzureApiError>, call: Range<Duration>) {
         let now = call.end;
         let last_duration = call.end.saturating_sub(call.start);
         let mut scopes = self.0.lock();
         let earlier = scopes.get(&scope).copied();
         let is_refused = match error {
-            Some(AuthorityError::NoAccess(_)) => true,
-            Some(AuthorityError::Unavailable(_)) => false,
-            Some(AuthorityError::Throttled { .. } | AuthorityError::Fenced(_)) => return,
+            Some(AzureApiError::NoAccess(_)) => true,
+            Some(AzureApiError::Unavailable(_)) => false,
+            Some(AzureApiError::Throttled { .. } | AzureApiError::Fenced(_)) => return,
             // Any other answer shows that the instance works.
             _ => {
                 let first_at = earlier.and_then(Result::ok).map_or(now, |calls| calls.first_at);

@@ -16,7 +16,7 @@ use berth_core::{HubEndpoint, HubName, RegistrationId, ScopeNo};
 use parking_lot::Mutex;
 
 use super::api::{MayWrite, RefusedWrite, SkippedWrites};
-use super::errors::{AuthorityError, classify_error};
+use super::errors::{AzureApiError, classify_error};
 
 /// How long a host name that DPS has refused is tried second.
 const UNLINKED_TTL: Duration = Duration::from_secs(60);
@@ -79,11 +79,11 @@ impl EnrollmentWriter {
         enrollment: IndividualEnrollment,
         hub: &HubName,
         permit: &MayWrite<'_>,
-    ) -> Result<SkippedWrites, AuthorityError> {
+    ) -> Result<SkippedWrites, AzureApiError> {
         let etag = enrollment
             .etag
             .clone()
-            .ok_or_else(|| AuthorityError::InvalidResponse("the enrollment has no etag".to_owned()))?;
+            .ok_or_else(|| AzureApiError::InvalidResponse("the enrollment has no etag".to_owned()))?;
         let (mut update, if_match) = (self.plan(scope, enrollment, hub), IfMatch::Etag(etag));
         loop {
             let body = self.prepare(&update)?;
@@ -111,7 +111,7 @@ impl EnrollmentWriter {
         scope: ScopeNo,
         changes: Vec<(IndividualEnrollment, HubName)>,
         permit: &MayWrite<'_>,
-    ) -> Result<SkippedWrites, AuthorityError> {
+    ) -> Result<SkippedWrites, AzureApiError> {
         let mut updates: Vec<_> =
             changes.into_iter().map(|(body, hub)| self.plan(scope, body, &hub)).collect();
         let total = updates.len();
@@ -212,9 +212,9 @@ impl EnrollmentWriter {
     }
 
     /// Builds the request body. Records a substitution before the write, because its response can be lost.
-    fn prepare(&self, update: &Update) -> Result<IndividualEnrollment, AuthorityError> {
+    fn prepare(&self, update: &Update) -> Result<IndividualEnrollment, AzureApiError> {
         let host = id::HostName::new(update.host.as_str())
-            .map_err(|error| AuthorityError::InvalidResponse(error.to_string()))?;
+            .map_err(|error| AzureApiError::InvalidResponse(error.to_string()))?;
         let mut body = update.enrollment.clone();
         body.allocation_policy = Some(AllocationPolicy::Static);
         body.iot_hubs = Some(vec![host]);

@@ -9,7 +9,7 @@ use berth_proto::follow::NO_ACCESS;
 use crate::outcome::HubRefusal;
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum AuthorityError {
+pub enum AzureApiError {
     #[error("Azure throttles: {problem}")]
     Throttled { problem: String, retry_after: Option<Duration> },
     #[error("Azure is unavailable: {0}")]
@@ -35,7 +35,7 @@ pub enum AuthorityError {
     Fenced(#[from] FenceError),
 }
 
-impl AuthorityError {
+impl AzureApiError {
     pub fn metric_label(&self) -> &'static str {
         match self {
             Self::Throttled { .. } => "throttled",
@@ -50,27 +50,27 @@ impl AuthorityError {
 }
 
 /// Classifies an error of DPS or Resource Manager.
-pub fn classify_error(error: AzureError) -> AuthorityError {
+pub fn classify_error(error: AzureError) -> AzureApiError {
     let problem = error.to_string();
     let retry_after = error.retry_after();
     match error {
-        AzureError::Throttled { .. } => AuthorityError::Throttled { problem, retry_after },
+        AzureError::Throttled { .. } => AzureApiError::Throttled { problem, retry_after },
         AzureError::Unauthorized { .. } | AzureError::Forbidden { .. } | AzureError::Credential { .. } => {
-            AuthorityError::NoAccess(problem)
+            AzureApiError::NoAccess(problem)
         }
         AzureError::Unavailable { .. } if retry_after.is_some() => {
-            AuthorityError::Throttled { problem, retry_after }
+            AzureApiError::Throttled { problem, retry_after }
         }
         AzureError::Unavailable { .. }
         | AzureError::Deadline { .. }
         | AzureError::Connect { .. }
-        | AzureError::Broken { .. } => AuthorityError::Unavailable(problem),
-        _ => AuthorityError::InvalidResponse(problem),
+        | AzureError::Broken { .. } => AzureApiError::Unavailable(problem),
+        _ => AzureApiError::InvalidResponse(problem),
     }
 }
 
 /// Returns `None` if a hub does not find the device.
-pub(super) fn unless_missing<T>(result: Result<T, AzureError>) -> Result<Option<T>, AuthorityError> {
+pub(super) fn unless_missing<T>(result: Result<T, AzureError>) -> Result<Option<T>, AzureApiError> {
     match result {
         Ok(found) => Ok(Some(found)),
         Err(error) if error.is_device_not_found() => Ok(None),
@@ -78,14 +78,14 @@ pub(super) fn unless_missing<T>(result: Result<T, AzureError>) -> Result<Option<
     }
 }
 
-pub(super) fn classify_hub_error(error: AzureError) -> AuthorityError {
+pub(super) fn classify_hub_error(error: AzureError) -> AzureApiError {
     if error.is_hub_away()
         && let Some(details) = error.details()
     {
-        return AuthorityError::Unavailable(details.to_string());
+        return AzureApiError::Unavailable(details.to_string());
     }
     match hub_refusal(&error) {
-        Some(refusal) => AuthorityError::HubRefused(refusal, error.to_string()),
+        Some(refusal) => AzureApiError::HubRefused(refusal, error.to_string()),
         None => classify_error(error),
     }
 }

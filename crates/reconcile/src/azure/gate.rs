@@ -7,8 +7,8 @@ use std::time::Duration;
 use berth_core::migration::{Migration, MigrationSpec};
 
 use super::Azure;
-use super::api::AuthorityFuture;
-use super::errors::AuthorityError;
+use super::api::AzureApiFuture;
+use super::errors::AzureApiError;
 use crate::node::budget::{BudgetError, BudgetKey, Budgets, Rate, ReportRank, Reporter, millis};
 use crate::outcome::{FailureCause, QueryError, QueryResult};
 
@@ -75,7 +75,7 @@ impl<'a> Gate<'a> {
         &self,
         operation: &'static str,
         priority: Priority,
-        call: impl FnOnce() -> AuthorityFuture<'f, T>,
+        call: impl FnOnce() -> AzureApiFuture<'f, T>,
     ) -> QueryResult<T> {
         self.acquire(operation, 1, priority).await?;
         match priority {
@@ -156,7 +156,7 @@ impl<'a> Gate<'a> {
     pub(super) async fn send<T>(
         &self,
         operation: &'static str,
-        call: AuthorityFuture<'_, T>,
+        call: AzureApiFuture<'_, T>,
     ) -> QueryResult<T> {
         self.send_part(operation, call)
             .await
@@ -164,7 +164,7 @@ impl<'a> Gate<'a> {
     }
 
     /// Like [`Self::send`], but counts only a failure. Several calls can thus count as one operation.
-    async fn send_part<T>(&self, operation: &'static str, call: AuthorityFuture<'_, T>) -> QueryResult<T> {
+    async fn send_part<T>(&self, operation: &'static str, call: AzureApiFuture<'_, T>) -> QueryResult<T> {
         let key = self.rates[0].0;
         // The term may have ended, or a back-off begun, since the charge.
         if let Some(wait) = self.with_budgets(|budgets, now_ms| budgets.throttled_for(key, now_ms))? {
@@ -182,23 +182,21 @@ impl<'a> Gate<'a> {
         };
         self.azure.node.metrics.record_azure_call(operation, error.metric_label());
         let (cause, retry_after) = match &error {
-            AuthorityError::Fenced(error) => return Err((*error).into()),
-            AuthorityError::Throttled { retry_after, .. } => {
+            AzureApiError::Fenced(error) => return Err((*error).into()),
+            AzureApiError::Throttled { retry_after, .. } => {
                 let wait = self.azure.access.back_off(key, *retry_after);
                 // Fails if the term has ended.
                 self.with_budgets(|_, _| ())?;
                 (FailureCause::Throttled { scope: None }, wait)
             }
-            AuthorityError::Unavailable(_) => (FailureCause::Unavailable, FAILURE_DELAY),
-            AuthorityError::InvalidResponse(_) => (FailureCause::InvalidResponse, FAILURE_DELAY),
-            AuthorityError::Undelivered(_) => (FailureCause::Undelivered, FAILURE_DELAY),
-            AuthorityError::DeviceOffline => (FailureCause::DeviceOffline, FAILURE_DELAY),
-            AuthorityError::DeviceSilent => (FailureCause::DeviceSilent, FAILURE_DELAY),
-            AuthorityError::HubRefused(refusal, _) => (FailureCause::HubRefused(*refusal), FAILURE_DELAY),
-            AuthorityError::NoAccess(_) if key.scope().is_some() => {
-                (FailureCause::NoDpsAccess, FAILURE_DELAY)
-            }
-            AuthorityError::NoAccess(_) => (FailureCause::NoHubAccess, FAILURE_DELAY),
+            AzureApiError::Unavailable(_) => (FailureCause::Unavailable, FAILURE_DELAY),
+            AzureApiError::InvalidResponse(_) => (FailureCause::InvalidResponse, FAILURE_DELAY),
+            AzureApiError::Undelivered(_) => (FailureCause::Undelivered, FAILURE_DELAY),
+            AzureApiError::DeviceOffline => (FailureCause::DeviceOffline, FAILURE_DELAY),
+            AzureApiError::DeviceSilent => (FailureCause::DeviceSilent, FAILURE_DELAY),
+            AzureApiError::HubRefused(refusal, _) => (FailureCause::HubRefused(*refusal), FAILURE_DELAY),
+            AzureApiError::NoAccess(_) if key.scope().is_some() => (FailureCause::NoDpsAccess, FAILURE_DELAY),
+            AzureApiError::NoAccess(_) => (FailureCause::NoHubAccess, FAILURE_DELAY),
         };
         if !self.is_for_nudges()
             && let Some(omitted) = self.azure.warnings.admit(error.metric_label())

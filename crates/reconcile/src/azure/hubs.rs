@@ -10,9 +10,9 @@ use berth_core::{DeviceId, Hub};
 use serde_json::Value;
 
 use super::Azure;
-use super::api::{AuthorityFuture, observe_identity};
+use super::api::{AzureApiFuture, observe_identity};
 use super::client::{first_page, page_query};
-use super::errors::{AuthorityError, classify_hub_error, hub_refusal, unless_missing};
+use super::errors::{AzureApiError, classify_hub_error, hub_refusal, unless_missing};
 use super::gate::{BudgetStatus, Gate, Priority};
 use super::listing::IdentityRow;
 use super::pages::Pages;
@@ -63,12 +63,12 @@ pub enum IdentityWrite {
 impl Azure {
     /// Unlike [`Self::check_credential`], this counts a credential that cannot be loaded.
     pub(crate) fn has_credential(&self, hub: &Hub) -> bool {
-        self.access.authority.has_hub_credential(&hub.name)
+        self.access.api.has_hub_credential(&hub.name)
     }
 
     /// Fails if the node has no credential for the hub. Hub credentials are optional, so this does not count as a failed call.
     pub async fn check_credential(&self, hub: &Hub) -> QueryResult<()> {
-        let service = self.access.authority.hub_service(&hub.name).await;
+        let service = self.access.api.hub_service(&hub.name).await;
         service.map(drop).map_err(|error| QueryError::new(FailureCause::NoHubAccess, error, Duration::ZERO))
     }
 
@@ -81,7 +81,7 @@ impl Azure {
     ) -> QueryResult<ObservedIdentity> {
         let gate = self.registry_gate(hub).with_report_share(GET_IDENTITY, 1, priority)?;
         let identity =
-            gate.call(GET_IDENTITY, priority, || self.access.authority.identity(&hub.name, device)).await?;
+            gate.call(GET_IDENTITY, priority, || self.access.api.identity(&hub.name, device)).await?;
         self.note_marker(identity, hub, device);
         Ok(identity)
     }
@@ -95,7 +95,7 @@ impl Azure {
     ) -> QueryResult<(ObservedIdentity, bool)> {
         let id = azure_id(device)?;
         let gate = self.registry_gate(hub).with_report_share(GET_IDENTITY, 1, priority)?;
-        let read = || self.access.authority.read_identity(&hub.name, &id);
+        let read = || self.access.api.read_identity(&hub.name, &id);
         let Some(found) = gate.call(GET_IDENTITY, priority, read).await? else {
             return Ok((ObservedIdentity::Missing, false));
         };
@@ -119,7 +119,7 @@ impl Azure {
         priority: Priority,
     ) -> QueryResult<Option<Identity>> {
         let id = azure_id(device)?;
-        let read = || self.access.authority.read_identity(&hub.name, &id);
+        let read = || self.access.api.read_identity(&hub.name, &id);
         self.registry_gate(hub).call(GET_IDENTITY, priority, read).await
     }
 
@@ -127,7 +127,7 @@ impl Azure {
     pub async fn twin(&self, hub: &Hub, device: &DeviceId, priority: Priority) -> QueryResult<Option<Twin>> {
         self.check_credential(hub).await?;
         let id = azure_id(device)?;
-        self.twin_gate(hub).call(GET_TWIN, priority, || self.access.authority.twin(&hub.name, &id)).await
+        self.twin_gate(hub).call(GET_TWIN, priority, || self.access.api.twin(&hub.name, &id)).await
     }
 
     /// Returns true if the hub answers that it has no such twin. It uses only budget that is spare now.
@@ -221,7 +221,7 @@ impl Azure {
 
     pub(crate) fn list_identities<'a>(&'a self, hub: &'a Hub, priority: Priority) -> Pages<'a, IdentityRow> {
         Pages::new(self.query_gate(hub), "query identities", priority, |cursor| {
-            self.access.authority.identities(&hub.name, cursor)
+            self.access.api.identities(&hub.name, cursor)
         })
     }
 
@@ -260,7 +260,7 @@ impl Azure {
     /// Reads a twin, or the registry if that is refused. A probe ignores the budget, because the calls of an outage can spend it.
     pub(crate) async fn probe(&self, hub: &Hub) -> HubProbe {
         let unusable = HubProbe { refuses_credential: Some(self.has_credential(hub)), ..HubProbe::default() };
-        let Ok(service) = self.access.authority.hub_service(&hub.name).await else { return unusable };
+        let Ok(service) = self.access.api.hub_service(&hub.name).await else { return unusable };
         let Ok(id) = id::DeviceId::new(PROBE_DEVICE) else { return HubProbe::default() };
         let mut is_erratic = false;
         // One failed call is no outage.
@@ -269,7 +269,7 @@ impl Azure {
                 Err(AzureError::Credential { .. }) => return unusable,
                 Err(error) if !is_sign_of_life(&error) => {
                     self.node.metrics.record_azure_call(GET_TWIN, "away");
-                    is_erratic = matches!(classify_hub_error(error), AuthorityError::InvalidResponse(_));
+                    is_erratic = matches!(classify_hub_error(error), AzureApiError::InvalidResponse(_));
                 }
                 twin => {
                     self.node.metrics.record_azure_call(GET_TWIN, "ok");
@@ -336,15 +336,15 @@ impl Azure {
         if !is_wanted() {
             return Err(QueryError::superseded());
         }
-        let authority = &self.access.authority;
+        let api = &self.access.api;
         let request = match call {
-            NudgeCall::Method(method) => authority.invoke_method(&hub.name, device, method),
+            NudgeCall::Method(method) => api.invoke_method(&hub.name, device, method),
             NudgeCall::Property(name, value) => {
                 // A property persists, so a deposed leader must not write it.
                 let permit = self
                     .write_permit()
                     .inspect_err(|_| self.node.metrics.record_azure_call(NUDGE, "fenced"))?;
-                authority.set_desired_property(&hub.name, device, (name, value), permit.timeout)
+                api.set_desired_property(&hub.name, device, (name, value), permit.timeout)
             }
         };
         gate.send(NUDGE, request).await
@@ -366,12 +366,12 @@ impl Azure {
         Gate::new(self, hub.name.as_str(), (BudgetKey::HubTwins(hub.no), self.node.quotas.twin_rate(hub)))
     }
 
-    fn at_hub<'a, T, F: Future<Output = Result<T, AuthorityError>> + Send>(
+    fn at_hub<'a, T, F: Future<Output = Result<T, AzureApiError>> + Send>(
         &'a self,
         hub: &'a Hub,
         call: impl FnOnce(Service) -> F + Send + 'a,
-    ) -> AuthorityFuture<'a, T> {
-        Box::pin(async { call(self.access.authority.hub_service(&hub.name).await?).await })
+    ) -> AzureApiFuture<'a, T> {
+        Box::pin(async { call(self.access.api.hub_service(&hub.name).await?).await })
     }
 }
 
@@ -400,7 +400,7 @@ fn azure_id(device: &DeviceId) -> QueryResult<id::DeviceId> {
 
 fn is_refused<T>(result: &Result<T, AzureError>) -> bool {
     let Err(error) = result else { return false };
-    matches!(classify_hub_error(error.clone()), AuthorityError::NoAccess(_) | AuthorityError::HubRefused(..))
+    matches!(classify_hub_error(error.clone()), AzureApiError::NoAccess(_) | AzureApiError::HubRefused(..))
 }
 
 /// Returns `None` if the error says nothing about the credential.
@@ -409,7 +409,7 @@ fn is_credential_refused(error: AzureError) -> Option<bool> {
         return Some(false);
     }
     let error = classify_hub_error(error);
-    matches!(error, AuthorityError::NoAccess(_) | AuthorityError::HubRefused(HubRefusal::Denied, _))
+    matches!(error, AzureApiError::NoAccess(_) | AzureApiError::HubRefused(HubRefusal::Denied, _))
         .then_some(true)
 }
 

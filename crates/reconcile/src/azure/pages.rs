@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use berth_core::Backoff;
 
-use super::api::AuthorityFuture;
+use super::api::AzureApiFuture;
 use super::gate::{Gate, Priority};
 use super::listing::{Cursor, Listing, PAGE_ROWS, ROWS_MAX};
 use crate::node::budget::millis;
@@ -23,7 +23,7 @@ const SCAN_ATTEMPTS_MAX: u32 = 8;
 /// The pause after a listing that does not end, for each page that it had.
 const PAUSE_PER_PAGE: Duration = Duration::from_secs(1);
 
-type Fetch<'a, T> = dyn Fn(Option<&Cursor>) -> AuthorityFuture<'a, Listing<T>> + Send + Sync + 'a;
+type Fetch<'a, T> = dyn Fn(Option<&Cursor>) -> AzureApiFuture<'a, Listing<T>> + Send + Sync + 'a;
 
 pub struct Pages<'a, T> {
     gate: Gate<'a>,
@@ -41,7 +41,7 @@ impl<'a, T> Pages<'a, T> {
         gate: Gate<'a>,
         operation: &'static str,
         priority: Priority,
-        fetch: impl Fn(Option<&Cursor>) -> AuthorityFuture<'a, Listing<T>> + Send + Sync + 'a,
+        fetch: impl Fn(Option<&Cursor>) -> AzureApiFuture<'a, Listing<T>> + Send + Sync + 'a,
     ) -> Self {
         Self {
             gate,

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use berth_azure::hub::ConnectionState;
-use berth_core::reachability::Sighting;
+use berth_core::reachability::ConnectionCheck;
 use berth_core::{DeviceId, Epoch, Hub, Status};
 use parking_lot::Mutex;
 
@@ -17,21 +17,21 @@ use crate::term::epoch_cache::EpochCache;
 const TTL_MS: u64 = 5 * 60_000;
 const TIMEOUT: Duration = Duration::from_secs(1);
 
-pub struct Sightings {
+pub struct ConnectionChecks {
     term: Arc<Term>,
     health: HubHealth,
-    by_device: Mutex<EpochCache<DeviceId, Sighting>>,
+    by_device: Mutex<EpochCache<DeviceId, ConnectionCheck>>,
 }
 
-impl Sightings {
+impl ConnectionChecks {
     pub(crate) fn new(term: Arc<Term>, health: HubHealth) -> Self {
         Self { term, health, by_device: Mutex::default() }
     }
 
-    /// Returns the last sighting with its age in seconds.
-    pub fn get(&self, device: &DeviceId, epoch: Epoch) -> Option<(Sighting, u64)> {
-        let (sighting, remaining) = self.by_device.lock().get(device, epoch, self.term.clock.now_ms())?;
-        Some((sighting, Duration::from_millis(TTL_MS).saturating_sub(remaining).as_secs()))
+    /// Returns the last check with its age in seconds.
+    pub fn get(&self, device: &DeviceId, epoch: Epoch) -> Option<(ConnectionCheck, u64)> {
+        let (connection, remaining) = self.by_device.lock().get(device, epoch, self.term.clock.now_ms())?;
+        Some((connection, Duration::from_millis(TTL_MS).saturating_sub(remaining).as_secs()))
     }
 
     /// Reads a device at its mapped hub.
@@ -48,18 +48,24 @@ impl Sightings {
             .timeout(TIMEOUT, self.read(hub, device, mapping.status))
             .await
             .unwrap_or_else(|_| Err(QueryError::timed_out()));
-        let sighting = result.unwrap_or_else(|error| match error.cause {
+        let connection = result.unwrap_or_else(|error| match error.cause {
             FailureCause::NoHubAccess | FailureCause::HubRefused(HubRefusal::Denied)
                 if self.term.azure.has_credential(hub) =>
             {
-                Sighting::Refused(error.problem)
+                ConnectionCheck::Refused(error.problem)
             }
-            _ => Sighting::Unread(error.problem),
+            _ => ConnectionCheck::Unread(error.problem),
         });
-        self.by_device.lock().put(device.clone(), mapping.epoch, sighting, TTL_MS, self.term.clock.now_ms());
+        self.by_device.lock().put(
+            device.clone(),
+            mapping.epoch,
+            connection,
+            TTL_MS,
+            self.term.clock.now_ms(),
+        );
     }
 
-    async fn read(&self, hub: &Hub, device: &DeviceId, status: Status) -> QueryResult<Sighting> {
+    async fn read(&self, hub: &Hub, device: &DeviceId, status: Status) -> QueryResult<ConnectionCheck> {
         let azure = &self.term.azure;
 
         let twin = azure.twin(hub, device, Priority::Urgent).await;
@@ -78,16 +84,20 @@ impl Sightings {
             // A hub may hide the twin of a disabled device.
             None if status == Status::Disabled => {
                 let identity = azure.identity_with_keys(hub, device, Priority::Immediate).await?;
-                identity.map_or(Sighting::Missing, |identity| Sighting::Disabled(identity.status_reason))
+                identity.map_or(ConnectionCheck::Missing, |identity| {
+                    ConnectionCheck::Disabled(identity.status_reason)
+                })
             }
-            None => Sighting::Missing,
-            Some(twin) if !twin.is_enabled() => Sighting::Disabled(twin.status_reason),
-            Some(twin) if twin.connection_state == Some(ConnectionState::Connected) => Sighting::Connected,
-            Some(twin) if twin.may_work_disconnected() => Sighting::Unread(
+            None => ConnectionCheck::Missing,
+            Some(twin) if !twin.is_enabled() => ConnectionCheck::Disabled(twin.status_reason),
+            Some(twin) if twin.connection_state == Some(ConnectionState::Connected) => {
+                ConnectionCheck::Connected
+            }
+            Some(twin) if twin.may_work_disconnected() => ConnectionCheck::Unread(
                 "Azure can show IoT Edge devices and their children as disconnected while they work"
                     .to_owned(),
             ),
-            Some(_) => Sighting::Disconnected,
+            Some(_) => ConnectionCheck::Disconnected,
         })
     }
 }

@@ -20,7 +20,7 @@ use crate::term::epoch_cache::EpochCache;
 const LOST_MIN: u64 = 5;
 const SAMPLE_MAX: usize = 100;
 
-pub struct EmptiedHubs {
+pub struct LostIdentities {
     term: Arc<Term>,
     /// The estimated number of lost devices at each emptied hub.
     lost: Mutex<BTreeMap<HubNo, u64>>,
@@ -38,7 +38,7 @@ struct Retired {
     sample: Vec<(DeviceId, Mapping)>,
 }
 
-impl EmptiedHubs {
+impl LostIdentities {
     pub(crate) fn new(term: Arc<Term>) -> Self {
         Self { term, lost: Mutex::default(), records: Mutex::default(), checked: Mutex::default() }
     }
@@ -55,8 +55,8 @@ impl EmptiedHubs {
 
     /// Scans the directory after a sweep or a retirement, and while a hub is emptied.
     pub(crate) async fn check(&self) -> QueryResult<()> {
-        let swept_ms = self.term.swept.lock().ended_ms;
-        let retirements = self.term.swept.lock().retirements;
+        let swept_ms = self.term.sweep_results.lock().ended_ms;
+        let retirements = self.term.sweep_results.lock().retirements;
         let checked = *self.checked.lock();
         let snapshot = self.term.directory.newest();
         if !snapshot.topology().has_dps()

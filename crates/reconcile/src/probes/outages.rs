@@ -14,7 +14,7 @@ use tokio::time::timeout;
 use crate::azure::gate::Priority;
 use crate::node::directory::count_mappings;
 use crate::probes::hub_health::HubHealth;
-use crate::probes::lost_identities::EmptiedHubs;
+use crate::probes::lost_identities::LostIdentities;
 use crate::term::Term;
 
 /// Each round probes the failing hubs.
@@ -28,7 +28,7 @@ const CONCURRENCY_MAX: usize = 64;
 const SAMPLING_TIME_MAX: Duration = Duration::from_secs(10);
 
 pub struct Outages {
-    pub emptied: EmptiedHubs,
+    pub lost_identities: LostIdentities,
     term: Arc<Term>,
     health: HubHealth,
     /// The devices of each hub that is down, without the retired ones. The key has the hub's seats at that count.
@@ -37,7 +37,12 @@ pub struct Outages {
 
 impl Outages {
     pub(crate) fn new(term: Arc<Term>, health: HubHealth) -> Self {
-        Self { emptied: EmptiedHubs::new(Arc::clone(&term)), term, health, devices: Mutex::default() }
+        Self {
+            lost_identities: LostIdentities::new(Arc::clone(&term)),
+            term,
+            health,
+            devices: Mutex::default(),
+        }
     }
 
     /// Returns each hub that is down, with its state and the number of its devices.
@@ -98,7 +103,7 @@ impl Outages {
             self.repeat(|probes_all| self.run_round(probes_all)),
             self.repeat(|probes_all| self.probe_scopes(probes_all)),
             // The check holds a snapshot. If it is cut off, it keeps its reads for the next round.
-            self.repeat(|_| timeout(SAMPLING_TIME_MAX, self.emptied.check())),
+            self.repeat(|_| timeout(SAMPLING_TIME_MAX, self.lost_identities.check())),
         );
     }
 

@@ -101,9 +101,9 @@ impl CountWatch<'_> {
     /// Returns the changes that remain after the sweep.
     async fn sweep(&self, scopes: Vec<Scope>, targets: BTreeSet<SweepTarget>) -> Changes {
         let term = &self.leader.term;
-        let before = term.swept.lock().baselines.clone();
+        let before = term.sweep_results.lock().baselines.clone();
         let report = run_early_sweep(self.leader, &targets, Occasion::Count).await;
-        let after = term.swept.lock().baselines.clone();
+        let after = term.sweep_results.lock().baselines.clone();
         let changes = count_changes(term).await;
         for scope in scopes {
             // A hub can change again after its listing. That listing has still explained most of the difference.
@@ -128,7 +128,7 @@ fn changes_of<'c>(scope: &Scope, changes: &'c Changes) -> impl Iterator<Item = &
 
 /// Returns true if the changes justify a listing of the scope. It can have far more enrollments than devices.
 fn has_changed(term: &Term, scope: &Scope, changes: &Changes) -> bool {
-    let listed = term.swept.lock().scope_rows.get(&scope.no).copied().unwrap_or(0);
+    let listed = term.sweep_results.lock().scope_rows.get(&scope.no).copied().unwrap_or(0);
     is_worth_listing(scope, changes, listed.max(term.directory.newest().scope_devices(scope.no)))
 }
 
@@ -141,7 +141,7 @@ fn is_worth_listing(scope: &Scope, changes: &Changes, rows: u64) -> bool {
 async fn count_changes(term: &Term) -> Changes {
     let snapshot = term.directory.newest();
     let topology = snapshot.topology();
-    let baselines = term.swept.lock().baselines.clone();
+    let baselines = term.sweep_results.lock().baselines.clone();
     let counts = join_all(baselines.into_iter().map(async |(no, baseline)| {
         let hub = topology.hub(no).filter(|hub| !topology.is_offline(hub))?;
         Some((no, baseline, term.azure.count_identities(hub, Priority::Urgent).await?))
@@ -159,7 +159,7 @@ async fn count_changes(term: &Term) -> Changes {
         }
     }
     changes.retain(|_, change| change.devices > 0);
-    term.swept.lock().suggested_changes = changes.values().map(|change| change.devices).sum();
+    term.sweep_results.lock().suggested_changes = changes.values().map(|change| change.devices).sum();
     changes
 }
 
@@ -168,16 +168,16 @@ impl SweepRun {
     pub(super) async fn store_baselines(&self) {
         let Some(mapped) = count_mappings(&self.term.directory.newest()).await else { return };
         let listed = self.listed_rows.lock().clone();
-        let mut swept = self.term.swept.lock();
-        swept.ended_ms = Some(self.term.clock.now_ms());
+        let mut sweep_results = self.term.sweep_results.lock();
+        sweep_results.ended_ms = Some(self.term.clock.now_ms());
         for (target, rows) in listed {
             match target {
                 SweepTarget::Scope(no) => {
-                    swept.scope_rows.insert(no, rows as u64);
+                    sweep_results.scope_rows.insert(no, rows as u64);
                 }
                 SweepTarget::Hub(no) => {
-                    swept.baselines.insert(no, rows as i64 - mapped.get(&no).copied().unwrap_or(0));
-                    swept.suggested_changes = 0;
+                    sweep_results.baselines.insert(no, rows as i64 - mapped.get(&no).copied().unwrap_or(0));
+                    sweep_results.suggested_changes = 0;
                 }
             }
         }

@@ -54,7 +54,7 @@ impl Gaps {
 
 /// Returns a warning for each part of Azure that its last sweep could not compare.
 pub fn sweep_gaps(term: &Term, topology: &Topology) -> Vec<Risk> {
-    let gaps = term.swept.lock().gaps.clone();
+    let gaps = term.sweep_results.lock().gaps.clone();
     let mut problems = Vec::new();
     for (target, cause) in gaps.skipped {
         let Some(name) = watched_name(term, topology, target) else { continue };

@@ -45,7 +45,7 @@ impl SweepRun {
             _ => {}
         }
         let Some((hash, aspect)) = self.fingerprint(suspect, mapping) else { return false };
-        let Some(drift) = self.term.swept.lock().leftover(hash) else { return false };
+        let Some(drift) = self.term.sweep_results.lock().leftover(hash) else { return false };
         let Some(class) = drift else { return true };
         if !self.connections_fit(snapshot, suspect, mapping, class).await {
             return false;
@@ -103,7 +103,7 @@ impl SweepRun {
             _ => return,
         };
         if let Some((hash, _)) = self.fingerprint(suspect, mapping) {
-            self.term.swept.lock().add_leftover(hash, class);
+            self.term.sweep_results.lock().add_leftover(hash, class);
         }
     }
 

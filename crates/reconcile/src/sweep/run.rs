@@ -122,7 +122,7 @@ pub(crate) async fn run_sweep(
     };
     if result.is_ok() {
         run.store_baselines().await;
-        leader.term.swept.lock().gaps.update(run.gaps.into_inner(), &targets, is_whole || lists_all);
+        leader.term.sweep_results.lock().gaps.update(run.gaps.into_inner(), &targets, is_whole || lists_all);
     }
     // A sweep that ends early can have millions of enrollments to free.
     let enrollments = [run.unknown, run.unscoped];

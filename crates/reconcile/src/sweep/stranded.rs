@@ -49,7 +49,7 @@ pub fn closed_sources<'t>(topology: &'t Topology, migration: &Migration) -> Vec<
 /// Returns the hubs of a migration for whose unknown devices this leader has yet to search DPS.
 pub fn hubs_to_search<'s>(term: &Term, snapshot: &'s Snapshot, migration: &Migration) -> Vec<&'s Hub> {
     if !migration.is_recent(term.clock.now_ms(), SEARCHED_FOR_MS)
-        || term.swept.lock().searched_moves.contains(&migration.head.no)
+        || term.sweep_results.lock().searched_moves.contains(&migration.head.no)
     {
         return Vec::new();
     }
@@ -102,7 +102,7 @@ async fn search_after_moves(leader: &Leader, is_evacuation: bool) {
             Occasion::Emptying { hubs: hubs.iter().map(|hub| hub.name.clone()).collect(), is_evacuation };
         drop(snapshot);
         if run_early_sweep(leader, &scopes, occasion).await.state == SweepState::Completed {
-            term.swept.lock().searched_moves.extend(numbers);
+            term.sweep_results.lock().searched_moves.extend(numbers);
             delays.reset();
         } else {
             failed = numbers;

@@ -11,7 +11,7 @@ use crate::sweep::gaps::Gaps;
 const LEFTOVERS_MAX: usize = 1_500_000;
 
 #[derive(Default)]
-pub struct Swept {
+pub struct SweepResults {
     /// Unix time at which the last sweep ended.
     pub ended_ms: Option<u64>,
     /// The changes that the last counts of the hubs suggest.
@@ -29,7 +29,7 @@ pub struct Swept {
     leftovers: HashMap<u64, Option<DriftClass>>,
 }
 
-impl Swept {
+impl SweepResults {
     /// Returns the result of an earlier verification, if there was one.
     pub(crate) fn leftover(&self, hash: u64) -> Option<Option<DriftClass>> {
         self.leftovers.get(&hash).copied()

@@ -80,7 +80,7 @@ impl Check {
         self.failure.get_or_insert(error.problem);
     }
 
-    pub(super) fn add_sighting(&mut self, hub: &HubName) {
+    pub(super) fn add_presence(&mut self, hub: &HubName) {
         self.readings.is_seen_elsewhere = true;
         self.other_hub = Some(hub.clone());
     }
@@ -145,7 +145,7 @@ impl Verifier {
             }
         }
         self.search_hubs(topology, &query.device, &mut presences, check).await?;
-        check.add_sightings(topology, &query.mapping, &presences);
+        check.add_presences(topology, &query.mapping, &presences);
         Ok(())
     }
 

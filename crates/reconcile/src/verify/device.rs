@@ -297,7 +297,7 @@ impl Verifier {
                     None | Some(Status::Assigned) => (None, CONFIRMED_TTL_MS),
                     Some(Status::Enrolling) => (Some(NoHubReason::Enrolling), ASSIGNING_TTL_MS),
                     Some(Status::Unassigned) => {
-                        self.term.swept.lock().retirements += 1;
+                        self.term.sweep_results.lock().retirements += 1;
                         (Some(NoHubReason::Unassigned), ASSIGNING_TTL_MS)
                     }
                     Some(Status::Disabled) => (Some(NoHubReason::Disabled), NEGATIVE_TTL_MS),

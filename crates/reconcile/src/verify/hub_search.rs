@@ -65,7 +65,7 @@ impl Verifier {
 
 impl Check {
     /// Notes the identities at other hubs than the mapped one. A retired device's copy counts only if it is connected.
-    pub(super) fn add_sightings(&mut self, topology: &Topology, mapping: &Mapping, presences: &Presences) {
+    pub(super) fn add_presences(&mut self, topology: &Topology, mapping: &Mapping, presences: &Presences) {
         for (no, presence) in presences {
             let counts = if mapping.is_retired() {
                 *presence == Presence::Connected
@@ -76,7 +76,7 @@ impl Check {
                 && mapping.hub != Some(*no)
                 && let Some(hub) = topology.hub(*no)
             {
-                self.add_sighting(&hub.name);
+                self.add_presence(&hub.name);
             }
         }
     }

@@ -96,7 +96,7 @@ impl Verifier {
             && is_required
             && self.term.directory.newest().topology().resolve_hub(hub).is_none()
         {
-            check.add_sighting(hub);
+            check.add_presence(hub);
         }
 
         let Some(id) = &id else { return Ok(None) };

@@ -86,7 +86,7 @@ impl Verifier {
             match found.finding.drift().and_then(|drift| drift.theirs.hub.as_ref()) {
                 // No reading supports this drift, so a gateway must search the hubs itself.
                 Some(other) if is_report && check.readings.mapped_hub != HubReading::Absent => {
-                    check.add_sighting(other)
+                    check.add_presence(other)
                 }
                 _ => return Ok(found),
             }
@@ -134,7 +134,7 @@ impl Verifier {
         } else if is_missing || other_hub.is_some() {
             let is_expected = mapping.member.is_some() && mapping.is_switched();
             check.readings.movement = if is_expected { Movement::Expected } else { membership(mapping) };
-            check.add_sightings(topology, mapping, &presences);
+            check.add_presences(topology, mapping, &presences);
             self.conclude_absence(device, mapping.epoch, check, verification)
         } else {
             let drift = verification.finding.drift().cloned();

@@ -59,11 +59,11 @@ impl Api {
             response.sweep_began = Some(timestamp(sweep.started_ms));
             response.sweep_hubs_changed = sweep.hubs_changed;
         }
-        let swept = leader.term.swept.lock();
+        let sweep_results = leader.term.sweep_results.lock();
 
         response.header = Some(self.header(&fresh));
-        response.last_sweep = swept.ended_ms.map(timestamp);
-        response.suggested_changes = swept.suggested_changes;
+        response.last_sweep = sweep_results.ended_ms.map(timestamp);
+        response.suggested_changes = sweep_results.suggested_changes;
         response.findings = findings.into_iter().map(risk_message).collect();
         Ok(Response::new(response))
     }
@@ -134,7 +134,7 @@ impl Api {
             rival: drift.as_ref().and_then(|(_, entry)| entry.rival.clone()),
             drift: drift.map(|(_, entry)| entry.drift),
             registration_failure: leader.term.cache.registration_failure(device),
-            sighting: leader.sightings.get(device, mapping.epoch),
+            connection: leader.connections.get(device, mapping.epoch),
             switched_by,
             blocker,
             pending_move: self.pending_move(snapshot, device, &mapping),

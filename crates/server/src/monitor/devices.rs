@@ -65,7 +65,7 @@ pub(super) fn leader_conditions(problems: MoveProblems, topology: &Topology) -> 
         let problem = format!("hub {hub} with {} {}", counted(devices, "device"), health.observation());
         warning(ConditionKind::HubDown, hub.as_str(), problem, health.next_step())
     });
-    let emptied = problems.emptied.into_iter().take(OUTAGES_MAX).map(|(hub, devices)| {
+    let lost_identities = problems.lost_identities.into_iter().take(OUTAGES_MAX).map(|(hub, devices)| {
         let problem = format!(
             "hub {hub} has no identity for about {} that DPS assigns to it",
             counted(devices, "device")
@@ -94,7 +94,7 @@ pub(super) fn leader_conditions(problems: MoveProblems, topology: &Topology) -> 
     outages
         .chain(refusing)
         .chain(scopes)
-        .chain(emptied)
+        .chain(lost_identities)
         .chain(unreachable)
         .chain(disabled)
         .chain(down)

@@ -153,7 +153,7 @@ impl Api {
             }
         );
         if !is_shed {
-            Box::pin(self.leader()?.sightings.refresh(&device)).await;
+            Box::pin(self.leader()?.connections.refresh(&device)).await;
         }
         let fresh = self.directory.read(Consistency::Local).await?;
         let (snapshot, topology) = (&fresh.snapshot, fresh.snapshot.topology());

@@ -8,7 +8,7 @@ use berth_edge::audit::AuditLog;
 use berth_edge::reload;
 use berth_edge::tasks::{Task, Tasks};
 use berth_migrate::ArmClient;
-use berth_reconcile::{Authority, AzureAuthority, LiveHubCredentials};
+use berth_reconcile::{AzureApi, HttpAzureApi, LiveHubCredentials};
 
 use super::tls::NodeTls;
 use super::{Dependencies, StartError};
@@ -18,7 +18,7 @@ use crate::metrics::Metrics;
 pub(super) struct Loaded {
     pub(super) tls: NodeTls,
     pub(super) authenticator: Arc<Authenticator>,
-    pub(super) authority: Arc<dyn Authority>,
+    pub(super) azure_api: Arc<dyn AzureApi>,
     pub(super) hub_credentials: LiveHubCredentials,
     pub(super) arm: Option<ArmClient>,
 }
@@ -35,14 +35,12 @@ impl Loaded {
         let tls = NodeTls::start(config, audit, tasks)?;
         let authenticator = Authenticator::new(config.security.access.as_deref())?;
         let hub_credentials = LiveHubCredentials::new(config.azure.hub_credentials.clone());
-        let authority: Arc<dyn Authority> = match &deps.authority {
-            Some(authority) => Arc::clone(authority),
-            None => {
-                Arc::new(AzureAuthority::new(&config.azure)?.with_hub_credentials(hub_credentials.clone()))
-            }
+        let azure_api: Arc<dyn AzureApi> = match &deps.azure_api {
+            Some(azure_api) => Arc::clone(azure_api),
+            None => Arc::new(HttpAzureApi::new(&config.azure)?.with_hub_credentials(hub_credentials.clone())),
         };
         let arm = ArmClient::new(&config.azure, Arc::clone(&deps.clock), Arc::clone(&metrics.reconcile))?;
-        Ok(Self { tls, authenticator, authority, hub_credentials, arm })
+        Ok(Self { tls, authenticator, azure_api, hub_credentials, arm })
     }
 }
 

@@ -9,7 +9,7 @@ use berth_consensus::raft::MachineAdaptor;
 use berth_consensus::raft::identity::{IdentityError, SharedIdentity};
 use berth_consensus::raft::{Clock, Dial, RaftStartError, SystemClock, TcpDial};
 use berth_edge::listener::ListenError;
-use berth_reconcile::Authority;
+use berth_reconcile::AzureApi;
 use berth_store::disk::{DataDir, DiskError, Replacement};
 use berth_store::log::{LogError, LogStore, PurgeGate};
 use berth_store::machine::{InstallError, Machine, MachineOptions, OpenError};
@@ -28,7 +28,7 @@ pub struct Dependencies {
     pub dial: Arc<dyn Dial>,
     pub machine: MachineOptions,
     /// Replaces the Azure client. `None` uses the one that the configuration describes.
-    pub authority: Option<Arc<dyn Authority>>,
+    pub azure_api: Option<Arc<dyn AzureApi>>,
 }
 
 impl Default for Dependencies {
@@ -37,7 +37,7 @@ impl Default for Dependencies {
             clock: Arc::new(SystemClock),
             dial: Arc::new(TcpDial),
             machine: MachineOptions::default(),
-            authority: None,
+            azure_api: None,
         }
     }
 }

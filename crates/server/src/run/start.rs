@@ -294,7 +294,7 @@ impl Starter {
             Arc::clone(&metrics.reconcile),
             Quotas(config.azure.quotas.clone()),
         );
-        let reconciler = Reconciler::new(node, fence, Arc::clone(&self.loaded.authority));
+        let reconciler = Reconciler::new(node, fence, Arc::clone(&self.loaded.azure_api));
 
         let scheduler = Scheduler::new(
             config,

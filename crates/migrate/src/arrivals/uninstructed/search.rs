@@ -13,7 +13,7 @@ use berth_reconcile::{EXPECTED_PAGE_ROWS, GroupRow, Priority, QueryError, QueryR
 use parking_lot::Mutex;
 
 use self::signs::Look;
-use super::{Lookout, Stage};
+use super::{Stage, UninstructedArrivals};
 use crate::member::signs::{QUERY_DEVICES_MAX, poll_rate};
 
 /// The waits between looks that find nothing.
@@ -23,7 +23,7 @@ const GROUP_INTERVAL: Duration = Duration::from_mins(2);
 const RETRY_DELAYS: Backoff = Backoff::new(Duration::from_secs(1), GROUP_INTERVAL);
 
 pub(super) struct Search<'a> {
-    lookout: &'a Lookout,
+    uninstructed: &'a UninstructedArrivals,
     no: MigrationNo,
     scope: ScopeNo,
     stage: Stage,
@@ -39,9 +39,13 @@ pub(super) struct Search<'a> {
 }
 
 impl<'a> Search<'a> {
-    pub(super) fn new(lookout: &'a Lookout, (no, scope): (MigrationNo, ScopeNo), stage: Stage) -> Self {
+    pub(super) fn new(
+        uninstructed: &'a UninstructedArrivals,
+        (no, scope): (MigrationNo, ScopeNo),
+        stage: Stage,
+    ) -> Self {
         Self {
-            lookout,
+            uninstructed,
             no,
             scope,
             stage,
@@ -59,21 +63,21 @@ impl<'a> Search<'a> {
         if stage != self.stage {
             *self = Self {
                 seen: std::mem::take(&mut self.seen),
-                ..Self::new(self.lookout, (self.no, self.scope), stage)
+                ..Self::new(self.uninstructed, (self.no, self.scope), stage)
             };
         }
-        let is_cleared = self.lookout.cleared.lock().contains(&(self.no, self.scope, stage));
-        !is_cleared && self.due <= self.lookout.term.clock.monotonic()
+        let is_cleared = self.uninstructed.cleared.lock().contains(&(self.no, self.scope, stage));
+        !is_cleared && self.due <= self.uninstructed.term.clock.monotonic()
     }
 
     pub(super) async fn run(&mut self) {
         let result = self.look().await;
-        let now = self.lookout.term.clock.monotonic();
+        let now = self.uninstructed.term.clock.monotonic();
         if let Stage::LastLook { is_forced } = self.stage
             && (is_forced || result == Ok(false))
         {
-            self.lookout.cleared.lock().insert((self.no, self.scope, self.stage));
-            return self.lookout.has_cleared.notify_one();
+            self.uninstructed.cleared.lock().insert((self.no, self.scope, self.stage));
+            return self.uninstructed.has_cleared.notify_one();
         }
         self.due = match (result, self.stage) {
             (Err(_), _) | (_, Stage::LastLook { .. }) => now + self.retries.next_delay(),
@@ -84,7 +88,7 @@ impl<'a> Search<'a> {
 
     /// Returns true if it has changed a device.
     async fn look(&mut self) -> QueryResult<bool> {
-        let term = &self.lookout.term;
+        let term = &self.uninstructed.term;
         let started_at = term.clock.monotonic();
         let scope = term
             .directory
@@ -119,7 +123,7 @@ impl<'a> Search<'a> {
             // Before its instruction, only a group or an earlier migration can move a member.
             _ => has_groups && !uses_pages,
         };
-        self.lookout.blind.lock().remove(&self.no);
+        self.uninstructed.blind.lock().remove(&self.no);
         look.read_devices(is_uncovered).await?;
         let is_urgent = self.stage != Stage::Ended
             && unwatched > 0
@@ -140,7 +144,7 @@ impl<'a> Search<'a> {
     }
 
     async fn refresh_groups(&mut self, scope: &Scope) -> QueryResult<()> {
-        let term = &self.lookout.term;
+        let term = &self.uninstructed.term;
         let mut groups = match term.azure.list_groups(scope, Priority::Spare).all_rows().await {
             // A credential that may not list groups has moved no member of one.
             Err(error) if self.groups.is_empty() && error.cause.is_closed_listing() => Vec::new(),

@@ -22,7 +22,7 @@ use tempfile::TempDir;
 use uuid::Uuid;
 
 use super::final_check::FinalCheck;
-use crate::azure::api::Authority;
+use crate::azure::api::AzureApi;
 use crate::node::NodeContext;
 use crate::node::budget::Quotas;
 use crate::reconciler::Reconciler;
@@ -32,7 +32,7 @@ const SCOPE: &str = "0ne1";
 
 struct NoAzure;
 
-impl Authority for NoAzure {}
+impl AzureApi for NoAzure {}
 
 pub(super) struct VerifierBed {
     pub(super) reconciler: Reconciler,
@@ -51,9 +51,9 @@ impl VerifierBed {
     }
 
     /// Returns another reconciler on this node. It has its own memory and budgets.
-    pub(super) fn with_authority(&self, authority: Arc<dyn Authority>) -> Reconciler {
+    pub(super) fn with_api(&self, api: Arc<dyn AzureApi>) -> Reconciler {
         let node = &self.reconciler;
-        reconciler(node.directory.clone(), Arc::clone(&node.raft), Arc::clone(&node.clock), authority)
+        reconciler(node.directory.clone(), Arc::clone(&node.raft), Arc::clone(&node.clock), api)
     }
 
     /// Starts a leader whose directory has two hubs and a scope.
@@ -112,14 +112,10 @@ fn reconciler(
     directory: Directory,
     raft: Arc<RaftNode>,
     clock: Arc<dyn Clock>,
-    authority: Arc<dyn Authority>,
+    api: Arc<dyn AzureApi>,
 ) -> Reconciler {
     let fence = Arc::new(Fence::new(directory.clone(), Arc::clone(&raft), Arc::clone(&clock)));
-    Reconciler::new(
-        NodeContext::new(directory, raft, clock, Arc::default(), Quotas::default()),
-        fence,
-        authority,
-    )
+    Reconciler::new(NodeContext::new(directory, raft, clock, Arc::default(), Quotas::default()), fence, api)
 }
 
 /// Returns once the node accepts writes.

@@ -12,7 +12,7 @@ use berth_proto::v1::device_service_client::DeviceServiceClient;
 use berth_proto::v1::lookup_service_client::LookupServiceClient;
 use berth_proto::v1::topology_service_client::TopologyServiceClient;
 use berth_proto::{internal as peer, v1};
-use berth_reconcile::{Authority, AuthorityError, FailureCause, Finding, Reconciler, Verification};
+use berth_reconcile::{AzureApi, AzureApiError, FailureCause, Finding, Reconciler, Verification};
 use futures_util::future::BoxFuture;
 use tempfile::TempDir;
 use tokio::sync::watch;
@@ -41,12 +41,12 @@ impl HangingAzure {
     }
 }
 
-impl Authority for HangingAzure {
+impl AzureApi for HangingAzure {
     fn registration<'a>(
         &'a self,
         _: &'a Scope,
         _: &'a RegistrationId,
-    ) -> BoxFuture<'a, Result<Option<ObservedRegistration>, AuthorityError>> {
+    ) -> BoxFuture<'a, Result<Option<ObservedRegistration>, AzureApiError>> {
         Box::pin(self.hang())
     }
 }
@@ -70,7 +70,7 @@ impl HangingAzureBed {
             http_listen: any(),
             ..Settings::default()
         };
-        let deps = Dependencies { authority: Some(Arc::new(azure.clone())), ..Dependencies::default() };
+        let deps = Dependencies { azure_api: Some(Arc::new(azure.clone())), ..Dependencies::default() };
         let node = CheckedNode::start(Config::from_settings(settings).unwrap(), deps).await.unwrap();
         until("the node is ready", || {
             node.directory().serving().check().is_ok() && node.directory().check_writes().is_ok()

@@ -45,7 +45,7 @@ pub(super) struct Look<'a> {
 
 impl<'a> Look<'a> {
     pub(super) fn new(search: &'a Search<'a>, scope: &'a Scope, migration: &'a Migration) -> Self {
-        Self { search, term: &search.lookout.term, scope, migration, result: Mutex::new(Ok(false)) }
+        Self { search, term: &search.uninstructed.term, scope, migration, result: Mutex::new(Ok(false)) }
     }
 
     pub(super) fn finish(self) -> QueryResult<bool> {
@@ -145,7 +145,7 @@ impl<'a> Look<'a> {
         let may_hold = self.search.stage == Stage::LastLook { is_forced: false };
         // A member that has its own enrollment holds nothing, and must not be instructed again.
         if is_pointed && may_hold && self.search.seen.lock().insert(hash(&group.name)) {
-            let verifier = &self.search.lookout.verifier;
+            let verifier = &self.search.uninstructed.verifier;
             verifier
                 .record_move(
                     self.search.no,
@@ -219,7 +219,7 @@ impl<'a> Look<'a> {
             }
             // The turns of members and stragglers remain.
             HubAnswer::Failed => {
-                self.search.lookout.blind.lock().insert(self.search.no);
+                self.search.uninstructed.blind.lock().insert(self.search.no);
                 at_hub.count()
             }
         }
@@ -264,7 +264,8 @@ impl<'a> Look<'a> {
         let is_switched = self.is_switched(&self.term.directory.newest(), device);
         for _ in 0..ATTEMPTS_MAX {
             self.term.azure.dps_gate(self.scope).wait_for_spare(DPS_OPERATIONS).await?;
-            let verification = self.search.lookout.verifier.verify_now(trigger, device, mapping.epoch).await;
+            let verification =
+                self.search.uninstructed.verifier.verify_now(trigger, device, mapping.epoch).await;
             match verification.into_result()?.finding {
                 Finding::Negative { kind: NoHubReason::Enrolling, .. } => {
                     self.term.clock.sleep(Duration::from_millis(ASSIGNING_TTL_MS)).await

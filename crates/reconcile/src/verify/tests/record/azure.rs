@@ -15,8 +15,8 @@ use serde_json::{Value, from_value, json};
 
 use super::case::{Case, Dps, Fault, HUBS, Hub, Identity, Record, SCOPES};
 use super::clock::ManualClock;
-use crate::azure::api::{Authority, AuthorityFuture, EnrollmentRecord, RegistrationRecord, observe_identity};
-use crate::azure::errors::AuthorityError;
+use crate::azure::api::{AzureApi, AzureApiFuture, EnrollmentRecord, RegistrationRecord, observe_identity};
+use crate::azure::errors::AzureApiError;
 use crate::azure::listing::{Cursor, EnrollmentRow, Listing};
 use crate::outcome::HubRefusal;
 
@@ -86,7 +86,7 @@ impl ScriptedAzure {
         Self { script: Mutex::new(script), clock, service: hub::Service::new(client, host, credential) }
     }
 
-    async fn read(&self, name: String, fault: Fault) -> Result<(), AuthorityError> {
+    async fn read(&self, name: String, fault: Fault) -> Result<(), AzureApiError> {
         let meanwhile = {
             let mut script = self.script.lock();
             if script.in_flight == 0 {
@@ -103,10 +103,10 @@ impl ScriptedAzure {
         self.script.lock().in_flight -= 1;
         match fault {
             Fault::None => Ok(()),
-            Fault::Down => Err(AuthorityError::Unavailable("down".to_owned())),
-            Fault::Refuses => Err(AuthorityError::NoAccess("refused".to_owned())),
+            Fault::Down => Err(AzureApiError::Unavailable("down".to_owned())),
+            Fault::Refuses => Err(AzureApiError::NoAccess("refused".to_owned())),
             Fault::Throttles => {
-                Err(AuthorityError::Throttled { problem: "429".to_owned(), retry_after: None })
+                Err(AzureApiError::Throttled { problem: "429".to_owned(), retry_after: None })
             }
             Fault::Hangs => {
                 self.clock.expire(HANG);
@@ -115,18 +115,18 @@ impl ScriptedAzure {
         }
     }
 
-    async fn read_dps(&self, what: &str, scope: &Scope) -> Result<usize, AuthorityError> {
+    async fn read_dps(&self, what: &str, scope: &Scope) -> Result<usize, AzureApiError> {
         let no = SCOPES.iter().position(|name| *name == scope.name.as_str()).unwrap();
         let fault = self.script.lock().case.scopes[no].fault;
         self.read(format!("{what}{}", ["", "2"][no]), fault).await.map(|()| no)
     }
 
-    fn hub(&self, name: &HubName) -> Result<Hub, AuthorityError> {
+    fn hub(&self, name: &HubName) -> Result<Hub, AzureApiError> {
         let hub = self.script.lock().case.hubs[HUBS.iter().position(|hub| *hub == name.as_str()).unwrap()];
-        if hub.has_credential { Ok(hub) } else { Err(AuthorityError::NoAccess("no credential".to_owned())) }
+        if hub.has_credential { Ok(hub) } else { Err(AzureApiError::NoAccess("no credential".to_owned())) }
     }
 
-    async fn read_hub(&self, what: &str, name: &HubName) -> Result<Hub, AuthorityError> {
+    async fn read_hub(&self, what: &str, name: &HubName) -> Result<Hub, AzureApiError> {
         let hub = self.hub(name)?;
         self.read(format!("{what} {name}"), hub.fault).await.map(|()| hub)
     }
@@ -145,12 +145,12 @@ fn document(identity: Identity) -> Option<Value> {
     Some(json!({ "deviceId": "d", "status": status, "statusReason": reason, "connectionState": connection }))
 }
 
-impl Authority for ScriptedAzure {
+impl AzureApi for ScriptedAzure {
     fn read_registration<'a>(
         &'a self,
         scope: &'a Scope,
         id: &'a RegistrationId,
-    ) -> AuthorityFuture<'a, Option<RegistrationRecord>> {
+    ) -> AzureApiFuture<'a, Option<RegistrationRecord>> {
         Box::pin(async move {
             let no = self.read_dps("record", scope).await?;
             let mut script = self.script.lock();
@@ -177,7 +177,7 @@ impl Authority for ScriptedAzure {
         &'a self,
         scope: &'a Scope,
         id: &'a RegistrationId,
-    ) -> AuthorityFuture<'a, Option<EnrollmentRecord>> {
+    ) -> AzureApiFuture<'a, Option<EnrollmentRecord>> {
         Box::pin(async move {
             let no = self.read_dps("enrollment", scope).await?;
             let script = self.script.lock();
@@ -199,7 +199,7 @@ impl Authority for ScriptedAzure {
         &'a self,
         scope: &'a Scope,
         _: Option<&Cursor>,
-    ) -> AuthorityFuture<'a, Listing<EnrollmentRow>> {
+    ) -> AzureApiFuture<'a, Listing<EnrollmentRow>> {
         Box::pin(async move {
             let no = self.read_dps("scan", scope).await?;
             let script = self.script.lock();
@@ -219,7 +219,7 @@ impl Authority for ScriptedAzure {
         &'a self,
         hub: &'a HubName,
         device: &'a DeviceId,
-    ) -> AuthorityFuture<'a, ObservedIdentity> {
+    ) -> AzureApiFuture<'a, ObservedIdentity> {
         Box::pin(async move {
             let identity = self.read_identity(hub, &id::DeviceId::new(device.as_str()).unwrap()).await?;
             Ok(identity.as_ref().map_or(ObservedIdentity::Missing, observe_identity))
@@ -230,18 +230,18 @@ impl Authority for ScriptedAzure {
         &'a self,
         hub: &'a HubName,
         _: &'a id::DeviceId,
-    ) -> AuthorityFuture<'a, Option<hub::Identity>> {
+    ) -> AzureApiFuture<'a, Option<hub::Identity>> {
         Box::pin(async move {
             let hub = self.read_hub("identity", hub).await?;
             Ok(document(hub.identity).map(|identity| from_value(identity).unwrap()))
         })
     }
 
-    fn twin<'a>(&'a self, hub: &'a HubName, _: &'a id::DeviceId) -> AuthorityFuture<'a, Option<Twin>> {
+    fn twin<'a>(&'a self, hub: &'a HubName, _: &'a id::DeviceId) -> AzureApiFuture<'a, Option<Twin>> {
         Box::pin(async move {
             match self.read_hub("twin", hub).await? {
                 hub if hub.is_basic => {
-                    Err(AuthorityError::HubRefused(HubRefusal::NotInTier, "Basic".to_owned()))
+                    Err(AzureApiError::HubRefused(HubRefusal::NotInTier, "Basic".to_owned()))
                 }
                 hub if hub.identity == Identity::Hidden => Ok(None),
                 hub => Ok(document(hub.identity).map(|twin| from_value(twin).unwrap())),
@@ -253,7 +253,7 @@ impl Authority for ScriptedAzure {
         self.hub(hub).is_ok()
     }
 
-    fn hub_service<'a>(&'a self, hub: &'a HubName) -> AuthorityFuture<'a, hub::Service> {
+    fn hub_service<'a>(&'a self, hub: &'a HubName) -> AzureApiFuture<'a, hub::Service> {
         Box::pin(async move { self.hub(hub).map(|_| self.service.clone()) })
     }
 }

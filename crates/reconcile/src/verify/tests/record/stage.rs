@@ -46,7 +46,7 @@ impl Stage {
         // Mappings store whole seconds, so each case starts at one.
         self.clock.advance(Duration::from_millis(1_000 - self.clock.now_ms() % 1_000));
         let device: DeviceId = format!("d{}", self.clock.now_ms()).parse().unwrap();
-        let node = self.bed.with_authority(self.azure.clone());
+        let node = self.bed.with_api(self.azure.clone());
         let leader = node.leader().unwrap();
         let old = Timestamp(self.clock.now_ms());
         self.clock.advance(10 * MINUTE);
