@@ -2,13 +2,15 @@
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "a test fails by panicking")]
 
 mod devices;
+mod evacuations;
 mod hook;
 mod imports;
 mod lookups;
-mod migrations;
+mod moves;
 mod reports;
 mod secrets;
 mod stall;
+mod sweeps;
 mod topology;
 mod watch;
 

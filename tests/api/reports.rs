@@ -1,20 +1,19 @@
 //! Reconciliation against a mock of Azure. This file tests reports.
 
 mod azure;
-mod cluster;
+pub mod bed;
+pub mod cluster;
 mod exhausted_budget;
 mod fence;
 mod follow;
 mod in_flight;
 mod interleavings;
 mod members;
-mod mock_authority;
+mod mock_azure;
 mod operator;
 mod read_through;
 mod recheck;
-mod sweep;
 mod terms;
-mod test_bed;
 
 use std::time::Duration;
 
@@ -26,9 +25,9 @@ use berth_reconcile::AzureApiError;
 use tonic::Code;
 
 use crate::{HUB_1, HUB_2, HUB_3, apply, assignment};
+use bed::{MockAzureBed, assigned, hub_of, negative_of};
 use berth_consensus::raft::Clock as _;
 use berth_tests::clock::START_MS;
-use test_bed::{MockAzureBed, assigned, hub_of, negative_of};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn stale_harmless_or_invalid_reports_query_nothing() {

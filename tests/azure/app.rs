@@ -12,7 +12,7 @@ use berth_proto::v1::{Consistency, FollowRequest, HubObservation};
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
-use crate::test_bed::{AzureBed, device};
+use crate::bed::{AzureBed, device};
 
 /// The end of an operation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

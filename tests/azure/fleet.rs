@@ -16,10 +16,10 @@ mod exemptions;
 mod guards;
 mod moves;
 mod refusals;
-mod risks;
+pub mod risks;
 mod steps;
 mod without_dps;
-mod world;
+pub mod world;
 
 use berth_tests::seeds::{Model, catch, check_kept, check_random, run_all};
 use clap::ValueEnum;

@@ -31,8 +31,8 @@ use futures_util::TryStreamExt as _;
 use http::{HeaderMap, Method};
 
 use crate::KEY;
+use crate::bed::{AzureBed, DPS, HUBS, emulator, ids};
 use crate::scenarios::hub_reads::HubReads as _;
-use crate::test_bed::{AzureBed, DPS, HUBS, emulator, ids};
 
 /// The gateway's host name.
 const HOST: &str = "gateway.example";

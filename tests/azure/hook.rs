@@ -1,11 +1,12 @@
 //! Device registrations at an emulated DPS that calls Berth's allocation hook.
 
+mod placements;
+
 use std::sync::Arc;
 use std::time::Duration;
 
 use berth_azure::id::{HostName, RegistrationId};
-use berth_azure::{Client, DeviceKey, Secret, SharedKey, Transport, dps};
-use berth_azure::{Credential, IfMatch};
+use berth_azure::{Client, Credential, DeviceKey, IfMatch, Secret, SharedKey, Transport, dps};
 use berth_core::DeviceId;
 use berth_emulator::RunningEmulator;
 use berth_proto::v1;

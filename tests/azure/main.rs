@@ -10,18 +10,20 @@
 mod scenarios;
 
 mod app;
-mod client;
+mod bed;
+mod evacuations;
 mod fleet;
 mod gateway;
 mod hook;
 mod hub_names;
-mod migrations;
-mod observation;
+mod journeys;
+mod moves;
+mod reports;
 #[cfg(debug_assertions)]
+#[path = "../sim/mod.rs"]
 mod sim;
-mod sweep;
-mod test_bed;
-mod traffic;
+mod status;
+mod sweeps;
 
 use std::path::Path;
 use std::sync::Arc;

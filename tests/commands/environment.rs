@@ -7,8 +7,8 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use berth_azure::{SasToken, Secret, SharedKey};
 use serde_json::Value;
 
-use super::migrate::bed_with_devices;
 use super::{CANARY, CommandBed, TIMEOUT};
+use crate::moves::bed_with_devices;
 
 const LISTEN: &str = "--listen 127.0.0.1:0 --http-listen 127.0.0.1:0";
 const POLICY: &str = "permissions = [\"ServiceConnect\"]\nprimary_key = \"env:KEY\"\n";

@@ -8,8 +8,8 @@ use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
 
 use super::environment::{KillOnDrop, berth};
-use super::migrate::{bed_with_devices, until_phase};
 use super::{CommandBed, berth_at};
+use crate::moves::{bed_with_devices, until_phase};
 
 /// Central European time, as a rule that needs no zone files.
 const BERLIN: &str = "CET-1CEST,M3.5.0,M10.5.0/3";

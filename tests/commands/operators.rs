@@ -2,18 +2,18 @@
 
 use serde_json::{Value, json};
 
-use super::migrate::bed_with_devices;
 use super::{CommandBed, CommandOutput};
+use crate::moves::bed_with_devices;
 
 fn split_args(line: &str) -> Vec<&str> {
     line.split(' ').collect()
 }
 
-fn run(bed: &CommandBed, line: &str) -> CommandOutput {
+pub fn run(bed: &CommandBed, line: &str) -> CommandOutput {
     bed.berth(&split_args(line))
 }
 
-fn value(bed: &CommandBed, line: &str) -> Value {
+pub fn value(bed: &CommandBed, line: &str) -> Value {
     bed.json(&split_args(line))
 }
 
@@ -211,14 +211,6 @@ fn rejected_create_does_not_consume_a_number() {
     }
     let created = value(&bed, "migrate create --cut-over --to h3.example d1 d2 --overcommit");
     assert_eq!(created["name"], "migrations/2");
-}
-
-#[test]
-fn evacuation_rollback_warns_about_cordon() {
-    let bed = bed_with_devices(3);
-    value(&bed, "evacuate h1.example --to h2.example --reason drill --watch");
-    run(&bed, "migrate rollback 1").assert_exit(0, &["stays cordoned", "berth hub uncordon h1.example"]);
-    assert_eq!(value(&bed, "hub get h1.example")["state"], "CORDONED");
 }
 
 #[test]

@@ -7,8 +7,8 @@ use std::process::Command;
 use berth_server::config::{Settings, StoreSettings};
 use serde_json::{Value, json};
 
-use super::migrate::bed_with_devices;
 use super::{CommandBed, CommandOutput, OutputBuffer};
+use crate::moves::bed_with_devices;
 
 /// Runs a command line, which a shell splits into words.
 fn run(bed: &CommandBed, line: &str) -> CommandOutput {

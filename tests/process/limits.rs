@@ -1,5 +1,11 @@
 //! A node stays under 512 MiB and serves other clients while one client exceeds a resource limit.
 
+mod amqp_frames;
+mod blocking;
+mod memory;
+mod open_files;
+mod stalled_watches;
+
 use std::net::SocketAddr;
 
 use berth_proto::v1;

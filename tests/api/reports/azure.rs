@@ -10,7 +10,7 @@ use hyper::body::Incoming;
 use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
 
-use super::test_bed::{SCOPE, hub_of, negative_of, topology};
+use super::bed::{SCOPE, hub_of, negative_of, topology};
 use crate::{HUB_1, HUB_2, TestNode, apply, assignment};
 use berth_proto::v1;
 

@@ -13,8 +13,8 @@ use berth_server::config::Settings;
 use berth_server::run::Dependencies;
 use berth_tests::node::{NodeBuilder, RunningCluster, RunningNode};
 
-use super::mock_authority::MockAzure;
-use super::test_bed::{SCOPE, assigned, lookup_client, reconcile_client, request, topology};
+use super::bed::{SCOPE, assigned, lookup_client, reconcile_client, request, topology};
+use super::mock_azure::MockAzure;
 use crate::{HUB_1, HUB_2, apply, assignment};
 
 /// Ends an attempt that would otherwise wait forever for a query after an unexpected election.

@@ -11,8 +11,8 @@ use berth_reconcile::AzureApiError;
 use berth_tests::node::RunningNode;
 use berth_tests::process::eventually;
 
+use super::bed::{MockAzureBed, SCOPE, assigned, hub_of, lookup_client, node_metric, request, topology};
 use super::cluster::TestCluster;
-use super::test_bed::{MockAzureBed, SCOPE, assigned, hub_of, lookup_client, node_metric, request, topology};
 use crate::{HUB_1, HUB_2, apply, assignment};
 
 /// Time for which a follower caches that the leader's budget is exhausted.

@@ -11,8 +11,8 @@ use berth_tests::clock::START_MS;
 use tonic::Code;
 use tonic::transport::Channel;
 
+use super::bed::{MockAzureBed, SCOPE, assigned, node_metric, reconcile_client};
 use super::cluster::TestCluster;
-use super::test_bed::{MockAzureBed, SCOPE, assigned, node_metric, reconcile_client};
 use crate::{HUB_1, HUB_2, assignment};
 
 /// Time that a new leader waits before its first write.

@@ -15,8 +15,8 @@ use futures_util::future::join_all;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
+use super::bed::{MockAzureBed, SCOPE, assigned, node_metric};
 use super::cluster::TestCluster;
-use super::test_bed::{MockAzureBed, SCOPE, assigned, node_metric};
 use crate::{HUB_1, HUB_2, assignment};
 
 const ID: &str = "d-1";

@@ -18,8 +18,8 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use tonic::Code;
 
+use super::bed::{MockAzureBed, assigned, hub_of, request, topology};
 use super::read_through::lookup_request;
-use super::test_bed::{MockAzureBed, assigned, hub_of, request, topology};
 use crate::{HUB_1, HUB_2, HUB_3, TestNode, apply, assignment};
 
 /// Maximum time that a lookup waits for DPS, across all scopes.

@@ -26,8 +26,8 @@ use proptest::test_runner::{Config, RngSeed, TestRunner};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
+use super::bed::{SCOPE, request, topology};
 use super::read_through::lookup_request;
-use super::test_bed::{SCOPE, request, topology};
 use crate::{HUB_1, HUB_2, TestNode, apply, assignment};
 
 const DEVICES: [&str; 3] = ["d-0", "d-1", "d-2"];

@@ -9,7 +9,7 @@ use berth_proto::v1::{HubObservation, MigrationPhase, ReportFinding};
 use tonic::Code;
 use tonic::transport::Channel;
 
-use super::test_bed::{MockAzureBed, assigned, hub_of};
+use super::bed::{MockAzureBed, assigned, hub_of};
 use crate::{HUB_1, HUB_2};
 
 const NAME: &str = "migrations/1";

@@ -13,7 +13,7 @@ use berth_tests::clock::START_MS;
 use tonic::Code;
 use tonic::transport::Channel;
 
-use super::test_bed::{MockAzureBed, SCOPE, assigned};
+use super::bed::{MockAzureBed, SCOPE, assigned};
 use crate::{HUB_1, HUB_2, HUB_3, apply};
 
 struct OperatorTest {
@@ -214,7 +214,7 @@ async fn adopt_verifies_the_drift_again() {
     azure_api.set_identity("d-1", Ok(ObservedIdentity::Enabled));
     let settled = test.resolve(adopt("d-1")).await.unwrap();
     assert_eq!(settled.end(), DriftEnd::Settled);
-    let mut wider = super::test_bed::topology();
+    let mut wider = super::bed::topology();
     wider.scopes[0].linked_hubs =
         Some(v1::DesiredLinkedHubs { hubs: [HUB_1, HUB_2, HUB_3].map(ToOwned::to_owned).to_vec() });
     test.bed.server.topology.apply(apply(wider)).await.unwrap();

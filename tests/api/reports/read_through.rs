@@ -11,7 +11,7 @@ use berth_proto::v1::{HubObservation, NegativeKind, ReportFinding};
 use berth_reconcile::AzureApiError;
 use tonic::Code;
 
-use super::test_bed::{MockAzureBed, SCOPE, assigned, hub_of, topology};
+use super::bed::{MockAzureBed, SCOPE, assigned, hub_of, topology};
 use crate::{HUB_1, HUB_2, HUB_3, apply, assignment};
 
 pub fn lookup_request(device: &str, consistency: Consistency) -> v1::LookupRequest {

@@ -12,8 +12,8 @@ use berth_proto::v1::lookup_response::Result as LookupOutcome;
 use berth_proto::v1::{HubObservation, NegativeKind, ReportFinding};
 use berth_reconcile::AzureApiError;
 
+use super::bed::{MockAzureBed, SCOPE, assigned, negative_of, topology};
 use super::read_through::{look_up, lookup_request};
-use super::test_bed::{MockAzureBed, SCOPE, assigned, negative_of, topology};
 use crate::{HUB_1, HUB_2, apply, assignment};
 
 fn no_hub(response: Result<String, ApiError>) -> (NegativeKind, u64) {

@@ -6,9 +6,9 @@ use berth_proto::v1;
 use berth_proto::v1::{HubObservation, ReportFinding};
 use berth_tests::node::RunningNode;
 
+use super::bed::{assigned, lookup_client, node_metric, request};
 use super::cluster::TestCluster;
 use super::read_through::lookup_request;
-use super::test_bed::{assigned, lookup_client, node_metric, request};
 use crate::{HUB_1, HUB_2};
 
 /// Returns the device's hub and epoch, retrying during elections.

@@ -9,7 +9,7 @@ use super::case::Trait;
 use super::checks::Invariant;
 use super::world::{Device, Fleet};
 use crate::app::{Answer, Operation};
-use crate::test_bed::{AzureBed, HUBS};
+use crate::bed::{AzureBed, HUBS};
 use crate::{KEY, gateway};
 
 const PROMPT_SECONDS: u64 = 10;

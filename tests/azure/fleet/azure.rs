@@ -8,7 +8,7 @@ use berth_emulator::{Clock as _, Command, Config};
 
 use super::case::Trait;
 use super::world::{Device, Fleet, attestation};
-use crate::test_bed::{DPS, HUBS, SECOND_DPS};
+use crate::bed::{DPS, HUBS, SECOND_DPS};
 
 pub fn configure(config: &mut Config, traits: &[Trait]) {
     if traits.contains(&Trait::SmallPages) {

@@ -7,7 +7,7 @@ use super::case::DEVICES;
 use super::ending::ROUNDS_MAX;
 use super::steps::resolution_flag;
 use super::world::{Device, Fleet, Presence};
-use crate::test_bed::device;
+use crate::bed::device;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Invariant {

@@ -7,7 +7,7 @@ use berth_core::{Mapping, Origin, Status};
 use super::case::DEVICES;
 use super::checks::Invariant;
 use super::world::Fleet;
-use crate::test_bed::device;
+use crate::bed::device;
 
 /// The commands by which an operator can choose a copy.
 const CHOOSING: [&str; 4] = ["device ", "import ", "undo ", "reconcile resolve "];

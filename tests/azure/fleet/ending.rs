@@ -10,7 +10,7 @@ use super::case::{DEVICES, HUB_COUNT, Trait};
 use super::checks::Invariant;
 use super::risks;
 use super::world::{Device, Fleet, Presence};
-use crate::test_bed::HUBS;
+use crate::bed::HUBS;
 
 /// The limit of each wait, in rounds of two minutes.
 pub const ROUNDS_MAX: usize = 25;

@@ -1,19 +1,19 @@
 //! The check of each member while it moves, and the reasons that it shows.
 
 use berth_client::v1::MigrationPhase;
-use berth_emulator::{Command, MoveCopiesStatus};
+use berth_emulator::MoveCopiesStatus;
 use serde_json::json;
 
 use super::case::Trait;
 use super::risks::{A, B, C, after_handover};
 use super::world::Fleet;
-use crate::test_bed::fail;
+use crate::bed::fail;
 
 const ROUNDS_MAX: usize = 600;
 
 impl Fleet {
     /// Lets time pass until the output of `command` contains `text`.
-    async fn wait_for(&mut self, command: &str, text: &str) -> String {
+    pub async fn wait_for(&mut self, command: &str, text: &str) -> String {
         for _ in 0..ROUNDS_MAX {
             let output = self.run(command).await;
             self.report.events.pop();
@@ -70,21 +70,6 @@ async fn no_kind_of_move_enables_a_revoked_device() {
             fleet.stop().await;
         }
     }
-}
-
-#[tokio::test]
-async fn evacuation_of_a_lost_hub_holds_a_stored_revocation() {
-    let mut fleet = Fleet::start(&[]).await;
-    fleet.revoke(A).await;
-    fleet.sweep().await;
-    fleet.set_outage(A, true).await;
-    assert!(fleet.run(&format!("evacuate {A} --to {B} --reason test --source-lost")).await.contains("`m0`"));
-    fleet.wait_for_members(1, "REVOKED").await;
-    fleet.wait_for_call("dps.registration.delete").await;
-    assert!(!fleet.register(0).await);
-    assert!(fleet.register(1).await);
-    fleet.wait_for("migrate status 1", "1 of 2").await;
-    fleet.stop().await;
 }
 
 #[tokio::test]
@@ -188,29 +173,6 @@ async fn rollback_disconnects_nothing_while_its_destination_is_offline() {
     assert_eq!(fleet.count_calls("hub.identity.put"), 0);
     fleet.run(&format!("hub uncordon {A}")).await;
     fleet.wait_for_call("hub.identity.put").await;
-    fleet.stop().await;
-}
-
-#[tokio::test]
-async fn member_of_another_migration_leaves_a_lost_hub() {
-    let mut fleet = Fleet::start(&[]).await;
-    fleet.run(&format!("migrate create m0 m1 --to {C} --automatic")).await;
-    fleet.wait_for_call("dps.enrollment.bulk").await;
-    // The leader misses the arrival.
-    fleet.bed.run(fail("dps.registration.get", 500, None, 1_000)).await;
-    assert!(fleet.register(0).await);
-    fleet.set_outage(C, true).await;
-    assert!(!fleet.register(0).await);
-    fleet.bed.run(Command::ClearFaults).await;
-    fleet.set_outage(C, true).await;
-
-    let output = fleet.run(&format!("evacuate {C} --to {B} --source-lost --reason outage")).await;
-    assert!(output.contains("`berth migrate rollback 1"), "{output}");
-    fleet.run("migrate rollback 1").await;
-    fleet.wait_for_members(1, "NOT_AT_SOURCE").await;
-    assert!(fleet.register(0).await && fleet.register(1).await);
-    fleet.wait_for("migrate status 1", "ROLLED_BACK").await;
-    assert_eq!(fleet.identity("m0", A), Some(true));
     fleet.stop().await;
 }
 

@@ -31,7 +31,7 @@ impl Fleet {
         self.stop().await;
     }
 
-    async fn register_until_at(&mut self, index: usize, hub: &str) {
+    pub async fn register_until_at(&mut self, index: usize, hub: &str) {
         for _ in 0..50 {
             self.pass(30).await;
             self.register(index).await;
@@ -43,7 +43,7 @@ impl Fleet {
     }
 
     /// Starts a move of `m0` while A is readable, and closes A before the device is redirected.
-    async fn close_source_during_move(traits: &[Trait]) -> Self {
+    pub async fn close_source_during_move(traits: &[Trait]) -> Self {
         let mut fleet = Self::start(traits).await;
         fleet.set_outage(B, true).await;
         fleet.run(&format!("migrate create m0 --to {B} --automatic")).await;
@@ -124,15 +124,6 @@ async fn next_leader_knows_that_the_source_was_readable() {
 }
 
 #[tokio::test]
-async fn evacuation_frees_a_member_whose_source_has_closed() {
-    let mut fleet = Fleet::close_source_during_move(&[]).await;
-    fleet.wait_for_members(1, "IDENTITY_REFUSED").await;
-    fleet.run(&format!("evacuate {A} --to {B} --reason test")).await;
-    fleet.register_until_at(0, B).await;
-    fleet.stop().await;
-}
-
-#[tokio::test]
 async fn move_that_starts_with_a_closed_source_warns_and_proceeds() {
     let mut fleet = Fleet::start(&[]).await;
     fleet.refuse(A, "hub").await;
@@ -155,7 +146,7 @@ async fn rollback_that_starts_with_a_closed_origin_proceeds() {
 async fn hook_holds_a_member_until_the_registry_has_shown_it() {
     let mut fleet = Fleet::configured(&[Trait::Group], |config| config.hubs[0].tier = Tier::B1).await;
     fleet.revoke(A).await;
-    fleet.bed.run(crate::test_bed::fail("hub.identity.get", 500, None, 9_999)).await;
+    fleet.bed.run(crate::bed::fail("hub.identity.get", 500, None, 9_999)).await;
     fleet.run(&format!("migrate create m0 --to {B} --automatic")).await;
     fleet.wait_for_members(1, "IDENTITY_UNREAD").await;
     fleet.register(0).await;

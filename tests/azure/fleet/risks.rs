@@ -11,7 +11,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use super::case::Trait;
 use super::world::Fleet;
-use crate::test_bed::{HUBS, device};
+use crate::bed::{HUBS, device};
 
 pub const A: &str = HUBS[0];
 pub const B: &str = HUBS[1];
@@ -290,17 +290,6 @@ async fn identities_outside_the_sample_are_counted() {
     fleet.bed.seed("unmapped-", B, 1).await;
     fleet.pass(120).await;
     assert_kinds(&fleet.run(&plan).await, &["TWIN_OVERWRITTEN"]);
-    fleet.stop().await;
-}
-
-#[tokio::test]
-async fn evacuation_names_a_device_that_only_dps_sends_to_its_source() {
-    let mut fleet = Fleet::start(&[]).await;
-    fleet.enroll(2, A).await;
-    fleet.sweep().await;
-    let risks = in_output(&fleet.run(&format!("evacuate {A} --to {C} --reason test --json")).await);
-    assert_eq!(risks[0]["kind"], "LEFT_BEHIND");
-    assert_eq!(risks[0]["examples"], json!(["m2"]));
     fleet.stop().await;
 }
 

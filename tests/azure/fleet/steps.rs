@@ -13,7 +13,7 @@ use serde_json::json;
 use super::case::{DEVICES, HUB_COUNT, Kind, Step, Trait};
 use super::without_dps::PUMP;
 use super::world::{ACTOR, APP_CALL, Device, Fleet, attestation};
-use crate::test_bed::{HUBS, SCOPE, device, fail};
+use crate::bed::{HUBS, SCOPE, device, fail};
 
 const NUDGES: [&str; 4] = ["", "", "--nudge reprovision", "--disconnect 60s"];
 const COMPLETE: (Verb, &str) = (Verb::Complete, "complete --stragglers 5");

@@ -7,7 +7,7 @@ use berth_emulator::Command;
 use super::case::Step;
 use super::checks::Invariant;
 use super::world::{Device, Fleet};
-use crate::test_bed::{HUBS, device};
+use crate::bed::{HUBS, device};
 
 pub const PUMP: &str = "pump";
 

@@ -18,7 +18,7 @@ use super::answers::GatewayApp;
 use super::case::{DEVICES, HUB_COUNT, Kind, Trait};
 use super::checks::Invariant;
 use super::without_dps::PUMP;
-use crate::test_bed::{
+use crate::bed::{
     AzureBed, DPS, HOOK_SECRET, HUBS, SCOPE, SECOND_DPS, SECOND_SCOPE, device, realistic_emulator,
 };
 use crate::{KEY, OTHER_KEY};

@@ -9,7 +9,7 @@ use berth_gateway::config::{EntraSettings, TlsSettings};
 use berth_tests::issuer::{MockIssuer, SigningKey, TENANT, entra_claims as claims};
 
 use super::{GatewayTest, HOST, device};
-use crate::test_bed::HUBS;
+use crate::bed::HUBS;
 
 const READER: &str = "aaaaaaaa-0000-0000-0000-000000000001";
 const UNAUTHORIZED: &str = "aaaaaaaa-0000-0000-0000-000000000002";

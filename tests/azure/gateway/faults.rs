@@ -1,7 +1,7 @@
 //! The gateway counts the failures that an operator must fix, and no others.
 
 use super::*;
-use crate::test_bed::{SCOPE, fail};
+use crate::bed::{SCOPE, fail};
 
 /// Returns the causes that have been counted.
 pub(super) fn causes(gateway: &Gateway) -> Vec<String> {

@@ -9,7 +9,7 @@ use http::{HeaderMap, Method};
 
 use super::{GatewayTest, HOST, app, send};
 use crate::KEY;
-use crate::test_bed::{ARM_TOKEN, HUBS};
+use crate::bed::{ARM_TOKEN, HUBS};
 
 /// Shorter than a hub's lock, so an expired lock cannot pass for a release.
 const TIMEOUT: Duration = Duration::from_secs(40);

@@ -6,7 +6,7 @@ use berth_reconcile::{AzureApi as _, HttpAzureApi};
 use berth_server::config::AzureConfig;
 
 use super::*;
-use crate::test_bed::emulator;
+use crate::bed::emulator;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn every_mix_of_host_names_reaches_the_hub() {

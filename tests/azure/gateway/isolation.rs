@@ -7,7 +7,7 @@ use serde_json::json;
 use tokio::net::TcpListener;
 
 use super::*;
-use crate::test_bed::fail;
+use crate::bed::fail;
 
 const LIMIT: usize = 250;
 const HEALTHY: &str = "healthy-000000";

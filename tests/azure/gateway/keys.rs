@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use super::service_api::{call, create_at};
 use super::{GatewayTest, app, reimport};
 use crate::KEY;
-use crate::test_bed::{DPS, HUBS};
+use crate::bed::{DPS, HUBS};
 
 const RENEW: &str = "POST /devices/keys/regenerate";
 

@@ -17,7 +17,7 @@ use tokio::net::TcpStream;
 
 use super::{GatewayTest, HOST, device};
 use crate::KEY;
-use crate::test_bed::{HUBS, ids};
+use crate::bed::{HUBS, ids};
 
 const WAIT_MAX: Duration = Duration::from_secs(60);
 /// The emulator's name for a send.

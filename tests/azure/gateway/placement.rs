@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 
 use super::service_api::{bulk, call, create_at};
 use super::{GatewayTest, HUBS, KEY, app, send, settings};
-use crate::test_bed::{SCOPE, device, fail};
+use crate::bed::{SCOPE, device, fail};
 
 fn placement() -> Option<PlacementSettings> {
     Some(PlacementSettings { enabled: Some(true), scope: Some(SCOPE.to_owned()), ..Default::default() })

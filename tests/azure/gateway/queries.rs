@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 use super::GatewayTest;
 use super::service_api::{call, create_at};
-use crate::test_bed::{HUBS, fail, ids};
+use crate::bed::{HUBS, fail, ids};
 
 /// Returns all rows, and checks that every page before the last is full.
 async fn query(test: &GatewayTest, text: &str, size: u8) -> Vec<Value> {

@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 use super::routing::{evacuate, place};
 use super::service_api::{bulk, call, create_at};
 use super::{GatewayTest, device};
-use crate::test_bed::HUBS;
+use crate::bed::HUBS;
 
 const ID: &str = "a-000000";
 const SOURCE: &str = HUBS[0];

@@ -14,7 +14,7 @@ use berth_tests::process::eventually;
 use http::{HeaderMap, Method};
 
 use super::{GatewayTest, device, in_flight, send};
-use crate::test_bed::{AzureBed, DPS, HUBS, SCOPE};
+use crate::bed::{AzureBed, DPS, HUBS, SCOPE};
 
 /// Builds the header that sets the caller's timeout.
 fn timeout_header(ms: u32) -> HeaderMap {

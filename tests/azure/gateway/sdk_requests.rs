@@ -11,7 +11,7 @@ use tokio::net::{TcpListener, TcpStream};
 use super::service_api::call;
 use super::{GatewayTest, app, device, send};
 use crate::KEY;
-use crate::test_bed::HUBS;
+use crate::bed::HUBS;
 
 const OVERRIDE: &str = "X-HTTP-Method-Override";
 

@@ -6,7 +6,7 @@ use http::HeaderMap;
 use serde_json::{Value, json};
 
 use super::{GatewayTest, device, reimport, send};
-use crate::test_bed::{DPS, HUBS};
+use crate::bed::{DPS, HUBS};
 
 /// Sends a request such as `GET /twins/d1`. Returns the status, headers and JSON body.
 pub(crate) async fn call(app: &Service, request: &str, body: Value) -> (u16, HeaderMap, Value) {
@@ -119,7 +119,7 @@ async fn write_to_a_misplaced_device_is_temporary_while_dps_is_down() {
     let test = GatewayTest::start().await;
     test.bed.assign_in("", "misplaced-", HUBS[0], 1).await;
     create_at(&test, HUBS[1], "misplaced-000000").await;
-    test.bed.run(Command::Outage { service: crate::test_bed::DPS.to_owned(), out: true }).await;
+    test.bed.run(Command::Outage { service: crate::bed::DPS.to_owned(), out: true }).await;
     assert_eq!(call(&test.app, "GET /twins/misplaced-000000", Value::Null).await.0, 200);
     assert_eq!(call(&test.app, "PATCH /twins/misplaced-000000", json!({ "tags": {} })).await.0, 503);
     test.stop().await;

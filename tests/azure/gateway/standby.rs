@@ -8,7 +8,7 @@ use futures_util::TryStreamExt as _;
 
 use super::GatewayTest;
 use super::service_api::create_at;
-use crate::test_bed::{HUBS, SCOPE, ids};
+use crate::bed::{HUBS, SCOPE, ids};
 
 const DEVICES: u32 = 5;
 const STANDBY: &str = HUBS[3];

@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 
 use super::fields;
 use crate::CommandBed;
-use crate::migrate::bed_with_devices;
+use crate::moves::bed_with_devices;
 
 pub(super) fn run(bed: &CommandBed, line: &str) -> Value {
     bed.json(&Vec::from_iter(line.split_whitespace()))

@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 use super::overwrites::run;
 use crate::CommandBed;
-use crate::migrate::bed_with_devices;
+use crate::moves::bed_with_devices;
 
 /// The steps leave one more device alone, so that no import is a restore.
 const DEVICES: usize = 3;

@@ -5,7 +5,7 @@ use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 
 use super::*;
-use crate::test_bed::fail;
+use crate::bed::fail;
 
 fn interrupt(mode: SendInterruption, count: u32) -> Command {
     Command::InterruptSends { hub: HUBS[0].to_owned(), mode, count }

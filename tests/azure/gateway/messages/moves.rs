@@ -5,8 +5,8 @@ use berth_gateway::Config;
 use futures_util::future::TryJoinAll;
 
 use super::*;
+use crate::bed::{AzureBed, DPS, emulator};
 use crate::gateway::settings;
-use crate::test_bed::{AzureBed, DPS, emulator};
 
 const DEVICES: u32 = 20;
 const A: &str = HUBS[0];

@@ -1,0 +1,13 @@
+//! Evacuations of a hub that works, is lost, or returns.
+
+mod beside_sweeps;
+mod costs;
+mod floods;
+mod guards;
+mod lost_source;
+mod members;
+mod returned_hub;
+mod status;
+mod stranded;
+mod takeovers;
+mod traffic_manager;

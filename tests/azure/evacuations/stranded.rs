@@ -1,0 +1,118 @@
+//! After an evacuation has ended, the devices that are left at the lost hub are not gone.
+
+use berth_azure::Missing;
+use berth_azure::hub::MethodCall;
+use berth_gateway::{Config, Gateway};
+use berth_proto::v1::MigrationPhase;
+
+use crate::app::{Answer, Operation};
+use crate::bed::helpers::{A, B};
+use crate::bed::{AzureBed, HUBS, SCOPE, device, realistic_emulator};
+use crate::{KEY, gateway};
+
+const SLEEPER: &str = "group-sleeper";
+const FIXED: &str = "fixed";
+/// It uses DPS, but was imported without a scope after the last sweep.
+const UNSWEPT: &str = "unswept-000000";
+const DEVICES: [&str; 3] = [SLEEPER, FIXED, UNSWEPT];
+
+async fn with_fleet() -> AzureBed {
+    let bed = AzureBed::real_time(realistic_emulator().without_quotas(), 1).await;
+    bed.create_group().await;
+    bed.register_by_group(SLEEPER).await;
+    bed.finish_sweep().await;
+    bed.create_identities(&[FIXED.to_owned()], A).await;
+    bed.seed("unswept-", A, 1).await;
+    let path = bed.dir.path().join("devices.csv");
+    std::fs::write(&path, format!("device_id,hub\n{FIXED},{A}\n{UNSWEPT},{A}\n")).unwrap();
+    bed.berth(&format!("import {}", path.display())).await;
+    bed.pass_minutes(2, 60).await;
+    bed
+}
+
+async fn after_evacuation() -> AzureBed {
+    let bed = with_fleet().await;
+    bed.set_outage(A, true).await;
+    bed.berth(&format!("hub offline {A}")).await;
+    bed.berth(&format!("evacuate {A} --to {B} --source-lost --reason outage")).await;
+    bed.point_at(B).await;
+    bed.within(10, async || bed.dps.registration(&SLEEPER.parse().unwrap()).await.is_err()).await;
+    bed.berth("migrate complete 1 --stragglers 3").await;
+    bed.reach(MigrationPhase::Completed).await;
+    bed
+}
+
+/// Calls each device, after any earlier finding has expired.
+async fn answers(bed: &AzureBed) -> [Answer; 3] {
+    bed.pass_minutes(2, 60).await;
+    let mut calls = DEVICES.map(|id| Operation::new(bed, id));
+    bed.drive(&mut calls, 30).await;
+    calls.map(|call| call.answer())
+}
+
+#[tokio::test]
+async fn answers_stay_temporary_after_checks_and_restarts() {
+    let bed = after_evacuation().await;
+    assert_eq!(answers(&bed).await, [Answer::Temporary; 3]);
+    for line in ["reconcile sweep".to_owned(), format!("reconcile sweep --scope {SCOPE}")] {
+        bed.berth(&line).await;
+        bed.await_sweep().await;
+        assert_eq!(answers(&bed).await, [Answer::Temporary; 3], "{line}");
+    }
+    for id in DEVICES {
+        bed.hint(id).await;
+        bed.try_berth(&format!("reconcile device {id}")).await;
+    }
+    assert_eq!(answers(&bed).await, [Answer::Temporary; 3]);
+    let bed = bed.crash().await;
+    assert_eq!(answers(&bed).await, [Answer::Temporary; 3]);
+    assert!(bed.are_at(&DEVICES.map(str::to_owned), Some(B)));
+    bed.stop().await;
+}
+
+#[tokio::test]
+async fn gateway_does_not_answer_not_found() {
+    let bed = after_evacuation().await;
+    bed.pass_minutes(2, 60).await;
+    let gateway = Gateway::start(Config::from_settings(gateway::settings(&bed)).unwrap()).await.unwrap();
+    gateway.ready().await;
+    let app = gateway::app(&bed, &gateway, "owner", KEY);
+    let call = async |id| {
+        let error = app.invoke(&device(id), &MethodCall::new("ping")).await.unwrap_err();
+        assert!(!error.is_missing(Missing::Device), "{id}: {error}");
+        assert_eq!(error.details().map(|details| details.status), Some(503), "{id}: {error}");
+    };
+    futures_util::future::join_all(DEVICES.map(call)).await;
+    gateway.shutdown().await;
+    bed.stop().await;
+}
+
+#[tokio::test]
+async fn forgetting_the_evacuation_makes_the_answers_final() {
+    let bed = after_evacuation().await;
+    bed.berth("migrate forget 1").await;
+    assert_eq!(answers(&bed).await[..2], [Answer::NotFound; 2]);
+    bed.stop().await;
+}
+
+#[tokio::test]
+async fn offline_standby_leaves_a_deletion_final() {
+    let bed = AzureBed::realistic().await;
+    let standby = HUBS[2];
+    bed.berth(&format!("hub offline {standby}")).await;
+    bed.berth(&format!("device assign {FIXED} --hub {A} --create")).await;
+    bed.berth(&format!("evacuate {A} --to {B} --reason test")).await;
+    bed.reach(MigrationPhase::Completed).await;
+    assert_eq!(bed.invoke_within(FIXED, 30).await.answer(), Answer::NotFound);
+    bed.stop().await;
+}
+
+#[tokio::test]
+async fn diagnosis_names_the_evacuation() {
+    let bed = after_evacuation().await;
+    for (id, advice) in [(SLEEPER, "register again"), (FIXED, "host name")] {
+        let diagnosis = &bed.json(&format!("reconcile device {id}")).await["diagnosis"];
+        assert!(diagnosis["kind"] == "SWITCHED" && diagnosis.to_string().contains(advice), "{diagnosis}");
+    }
+    bed.stop().await;
+}

@@ -1,0 +1,11 @@
+//! What apps get from the clients, the agent and the gateway.
+
+pub mod agent;
+mod dps_fallback;
+mod failed_calls;
+mod foreign;
+mod proxy;
+mod regions;
+pub mod routing;
+mod traces;
+mod watch;

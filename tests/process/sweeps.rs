@@ -1,0 +1,3 @@
+//! Sweeps on real nodes.
+
+mod first_load;

@@ -1,0 +1,4 @@
+//! The pages of the manual, and the example files in `deploy`.
+
+mod examples;
+mod pages;
