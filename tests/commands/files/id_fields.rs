@@ -46,6 +46,7 @@ fn page_in_an_unknown_form_is_refused() {
     for page in [
         json!({"content": [{"id": "a", "serial": "a"}], "total": 5}),
         json!({"content": [{"id": "a", "serial": "a"}], "id": "request-1"}),
+        json!({"content": ["a", "b"], "id": "page-1"}),
         json!({"content": {"devices": [{"id": "a", "serial": "a"}]}}),
     ] {
         import(&bed, &page, &SERIAL[..2]).assert_exit(1, &["extract"]);

@@ -14,7 +14,7 @@ use crate::text::Input;
 /// Maximum depth of containers around the records.
 const DEPTH_MAX: usize = 4;
 /// Keys under which a top-level object holds the list.
-const LIST_KEYS: [&str; 4] = ["devices", "enrollments", "items", "value"];
+pub(super) const LIST_KEYS: [&str; 4] = ["devices", "enrollments", "items", "value"];
 /// The other sections of `az iot hub state export`. They precede `devices` and can be long.
 const STATE_KEYS: [&str; 2] = ["arm", "configurations"];
 /// Keys that lead to the next page, normalized.

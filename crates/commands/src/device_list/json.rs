@@ -12,6 +12,7 @@ use serde::de::{Error as _, IgnoredAny, MapAccess, Visitor};
 use serde::{Deserialize, Deserializer};
 use serde_json::value::RawValue;
 
+use super::document::LIST_KEYS;
 use super::header::{HUB_NAMES, marks_event, normalize};
 use super::limits::{FIELDS_MAX, LINE_BYTES_MAX, check_depth};
 use super::suspects::names_devices;
@@ -142,6 +143,16 @@ pub(super) fn is_id_field(name: &str, options: &Options) -> bool {
     is_named || id_field(name) != Field::CustomId
 }
 
+/// Returns true if a list starts with a string, or with a record that has the field `name`, which is normalized.
+fn lists_ids(list: &RawValue, name: &str) -> bool {
+    let Some(items) = list.get().strip_prefix('[') else { return false };
+    match serde_json::Deserializer::from_str(items).into_iter().next() {
+        Some(Ok(serde_json::Value::String(_))) => true,
+        Some(Ok(serde_json::Value::Object(record))) => record.keys().any(|key| normalize(key) == name),
+        _ => false,
+    }
+}
+
 /// A string that borrows from the input unless it has escapes.
 #[derive(Deserialize)]
 struct Text<'a>(#[serde(borrow)] Cow<'a, str>);
@@ -161,6 +172,8 @@ struct Object<'a> {
     fields: [Option<&'a RawValue>; FIELDS],
     /// The normalized name of [`Field::CustomId`].
     custom_id: Option<String>,
+    /// The values of the fields in which a page holds its list.
+    lists: Vec<&'a RawValue>,
     hub_aliases: Vec<(Cow<'a, str>, &'a RawValue)>,
     unknown: Vec<Cow<'a, str>>,
     duplicate: Option<Cow<'a, str>>,
@@ -218,6 +231,11 @@ impl<'de> Visitor<'de> for &mut Object<'de> {
                 Some(Key::DpsMarker) => self.is_dps = true,
                 Some(Key::ConfigurationMarker) => self.is_configuration = true,
                 Some(Key::Unused) => {}
+                None if self.custom_id.is_some() && LIST_KEYS.contains(&normalize(&name).as_str()) => {
+                    self.lists.push(map.next_value()?);
+                    self.unknown.push(name);
+                    continue;
+                }
                 None => self.unknown.push(name),
             }
             map.next_value::<IgnoredAny>()?;
@@ -270,6 +288,13 @@ impl<'a> Object<'a> {
         if id.is_empty() {
             return Err(format!("the record has no ID in a top-level field `{column:.40}`; {NO_ID_ADVICE}"));
         }
+        // The field may name a page or a batch, and not a device.
+        let mut lists = self.lists.iter().copied().chain(self.get(Field::Content));
+        if self.custom_id.as_ref().is_some_and(|name| lists.any(|list| lists_ids(list, name))) {
+            return Err(format!(
+                "the record has both a field `{column:.40}` and a list that may hold the IDs; extract the right one, as with `jq`"
+            ));
+        }
         Ok(id)
     }
 
@@ -282,7 +307,7 @@ impl<'a> Object<'a> {
             return Err("`id` names an event, not a device; extract the device IDs, such as `data.deviceId`"
                 .to_owned());
         }
-        let holds_records = self.content().starts_with('[') && self.content().contains('{');
+        let holds_records = self.content().starts_with('[') && self.content().contains(['{', '"']);
         if holds_records && !self.has(Field::Status) {
             return Err("the record is a page; extract its list, as with `jq .content`".to_owned());
         }

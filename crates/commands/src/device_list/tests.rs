@@ -142,7 +142,7 @@ fn named_field_alone_gives_the_id_of_a_json_record() {
         (r#"{"id":7,"deviceId":7,"uuid":"a","content":{}}"#, "uuid", "1:a"),
         (r#"{"id":"x","moduleId":"a"}"#, "moduleId", "1:a"),
         (r#"{"registrationId":"a","registrationState":{"deviceId":"x"}}"#, "registrationId", "1:a"),
-        (r#"{"serial":"a","items":[{"serial":"x"}]}"#, "serial", "1:a"),
+        (r#"{"serial":"a","items":[{"sku":"x"}]}"#, "serial", "1:a"),
         (r#"{"items":[{"id":"x","serial":"a"},"b"]}"#, "serial", "1:a 1:b"),
         (r#"{"devices":{"a":{"identity":{"deviceId":"a"}}}}"#, "device_id", "1:a"),
         (r#"[{"id":"rollout","content":{}},{"id":"a"}]"#, "id", "1:a"),
@@ -163,6 +163,8 @@ fn record_without_one_id_in_the_named_field_is_refused() {
         (r#"{"devices":{"x":{"serial":" "}}}"#, "no ID"),
         (r#"{"deviceId":"x","serial":7}"#, "must be a JSON string"),
         (r#"{"serial":"x","Serial":"y"}"#, "twice"),
+        (r#"{"serial":"batch-9","devices":["a","b"]}"#, "may hold the IDs"),
+        (r#"{"serial":"batch-9","items":[{"Serial":"a"}]}"#, "may hold the IDs"),
     ] {
         let found = ids(text, Purpose::DeviceIds, "--id-column serial");
         assert!(found.starts_with("1!") && found.contains(expected), "{text}: {found}");
