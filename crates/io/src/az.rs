@@ -12,7 +12,7 @@ pub const LIST_HUBS: &str = "az iot hub list --query '[].properties.hostName'";
 pub const DPS_CAUTION: &str =
     "if DPS has keys turned off, or links a hub by identity, use the portal: `az` can reset both";
 /// Follows advice to link a hub. Newer versions link the device host by default, which old firmware may not reach.
-pub const CLASSIC_LINK: &str =
+pub const LINK_CAUTION: &str =
     "from version 0.31 of az's IoT extension, `--hostname-type classic` keeps the classic host";
 /// Follows [`copy_configurations`].
 pub const COPY_CAUTION: &str =

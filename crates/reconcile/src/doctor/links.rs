@@ -98,7 +98,7 @@ impl<'a> ScopeLinks<'a> {
                 &format!(
                     "`{}`, after which DPS can assign devices there; {}; {}; {DELETED_HUB_FIX}",
                     az::create_link(host.as_str(), hub.as_str()),
-                    az::CLASSIC_LINK,
+                    az::LINK_CAUTION,
                     az::DPS_CAUTION
                 ),
             )
@@ -147,7 +147,7 @@ impl<'a> ScopeLinks<'a> {
             &message,
             &format!(
                 "move one device of each firmware first, or link the hub's classic host name; {}",
-                az::CLASSIC_LINK
+                az::LINK_CAUTION
             ),
         ))
     }
