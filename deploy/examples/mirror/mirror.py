@@ -23,6 +23,7 @@ SUSPECTS_MAX = 50_000
 PAUSE_SECONDS = 2
 TIMEOUT_SECONDS = 10
 DEVICE_ID = re.compile(r"[-.+%_#*?!(),=@$':;A-Za-z0-9]{1,128}")
+HUB_NAME = re.compile(r"[-.A-Za-z0-9]*")
 # A hub of None means that the device must have no key.
 Hubs = dict[str, str | None]
 
@@ -157,7 +158,9 @@ def differences(redis: Redis, berth: Berth, prefix: str, devices: list[str]) -> 
         else:
             kind = "" if is_same_hub(cached, hub) else "OTHER_HUB"
         if kind:
-            yield {"difference": kind, "device_id": device, "redis": cached, "berth": hub}
+            # Any other value may be a connection string with a key.
+            shown = cached if cached is None or HUB_NAME.fullmatch(cached) else "(not a name)"
+            yield {"difference": kind, "device_id": device, "redis": shown, "berth": hub}
 
 
 def suspects_in_redis(redis: Redis, berth: Berth, prefix: str) -> Iterator[str]:
