@@ -64,8 +64,16 @@ const TARGETS: &[&str] = &[
     "tower",
 ];
 
-/// Modules that a filter can also name under the crate that uses them: that name, and the module's own.
+/// Modules that a filter can also name as an earlier release did: that name, and the module's own.
 const ALIASES: &[(&str, &str)] = &[
+    ("berth_client::call", "berth_client::transport::call"),
+    ("berth_client::channel", "berth_client::transport::channel"),
+    ("berth_client::credentials", "berth_client::transport::credentials"),
+    ("berth_client::hedge", "berth_client::transport::hedge"),
+    ("berth_client::import", "berth_client::api::import"),
+    ("berth_client::session", "berth_client::transport::session"),
+    ("berth_client::trust", "berth_client::transport::trust"),
+    ("berth_client::watch", "berth_client::api::watch"),
     ("berth_gateway", "berth_frontend"),
     ("berth_server", "berth_consensus"),
     ("berth_server", "berth_edge"),
@@ -112,7 +120,7 @@ pub fn flush() -> bool {
     QUEUE.get().is_none_or(|queue| queue.wait_until_written(FLUSH_TIMEOUT))
 }
 
-/// Applies each directive for `berth_server` to the node's other crates too, unless the filter names that module itself.
+/// Applies each directive to the modules that it is an alias of, unless the filter names that module itself.
 fn add_aliases(filter: Targets) -> Targets {
     let mut aliases = Vec::new();
     for (target, level) in &filter {
@@ -239,6 +247,19 @@ mod tests {
             assert!(!is_enabled("warn,berth_server::rpc=debug", target), "{target}");
         }
         assert!(!is_enabled("berth_consensus=info,berth_server=debug", "berth_consensus::raft"));
+    }
+
+    #[test]
+    fn client_modules_keep_their_earlier_names() {
+        for (module, target) in [
+            ("call", "berth_client::transport::call"),
+            ("channel::addresses", "berth_client::transport::channel::addresses"),
+            ("watch", "berth_client::api::watch"),
+        ] {
+            let filter = add_aliases(format!("warn,berth_client::{module}=debug").parse().unwrap());
+            assert!(filter.would_enable(target, &tracing::Level::DEBUG), "{module}");
+            assert!(!filter.would_enable("berth_client::transport::trust", &tracing::Level::DEBUG));
+        }
     }
 
     #[test]
