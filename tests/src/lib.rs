@@ -1,5 +1,4 @@
-//! Support for integration tests: proptest strategies, in-process nodes, a process harness, a load
-//! generator and a linearizability checker.
+//! The kit that all test programs share. `tests/README.md` says which harness a test should use.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "a test fails by panicking")]
 #![allow(clippy::print_stdout, clippy::print_stderr, reason = "tests print their seed and measurements")]
 

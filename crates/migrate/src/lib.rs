@@ -11,30 +11,25 @@
 //! nudge    nudge, nudge/disconnect
 //! wait     worker/watch → member/signs
 //! arrive   member → berth_reconcile::Verifier → driver
-//! connect  canaries
-//! always   lookout
-//! later    stragglers
+//! connect  arrivals/canaries
+//! always   arrivals/uninstructed
+//! later    arrivals/stragglers
 //! ```
 //!
-//! Each module depends only on those above it:
+//! The modules are layers, from the bottom to the top:
 //!
 //! | Module | Purpose |
 //! |---|---|
 //! | `members`, `stage` | Read and commit members, and add them to a migration |
 //! | `status` | Why members wait, which quota limits them, and whether a rollback is idle |
-//! | `canaries` | Checks that a sample of each wave connects to its target |
-//! | `census` | Counts the devices of each enrollment group at each hub |
-//! | `pointing` | Tells the operator how to point enrollment groups, and how to restore them |
+//! | `groups` | Counts the devices of enrollment groups, tells the operator how to point them, and finds those that will undo a move |
 //! | `member` | Performs the reads that the state machine requests |
 //! | `nudge` | Asks a device to register again. A disconnect leaves a marker in the identity, so any leader can release it. |
-//! | `uninstructed` | Finds the members and stragglers that have moved without an instruction |
-//! | `without_dps` | Follows the members that the operator moves without DPS |
-//! | `left_behind`, `latecomers` | Count the devices that the move of a hub or a tenant has omitted |
-//! | `stragglers` | Check the devices that have left a migration, or are not at their mapped hub |
-//! | `split_groups` | Finds the groups that will undo a move or a balance |
+//! | `arrivals` | Follows uninstructed members, stragglers and members without DPS, and checks that canaries connect |
+//! | `omitted` | Counts the devices that the move of a hub or a tenant has omitted |
 //! | `survey` | Finds the risks of a planned move |
 //! | `moves` | Builds the parts above for one term |
-//! | `arm`, `traffic` | Switch Traffic Manager endpoints |
+//! | `traffic` | Switches Traffic Manager endpoints |
 //! | `driver`, `worker` | Advance each migration through its phases, and move its members |
 //! | `migrator` | The entry point |
 //!
@@ -45,10 +40,10 @@
 //! | Recent queries (`worker/watch`) | Members that were just redirected or nudged | 3 s, for a minute | The destination's queries | The polling pass takes over |
 //! | Polling pass (`worker/mover`) | All members that wait | 5 s, doubling to 2 min | The destination's queries | For 30 s, it reads DPS for members that have rested |
 //! | Turns (`worker/mover`) | The same | An eighth of the time since the last change, up to 70 min | The polls' share of DPS | The member stays due |
-//! | `uninstructed` | Members of groups, and stragglers | 10 s, doubling to 45 min; 2 min while a group allows the target | Pages of DPS or hub queries, whichever is faster | It repeats a page, and leaves a query's devices to their turns |
-//! | `stragglers` | Former members, absent members, and devices at another hub | 30 s, doubling to an hour; up to a day if `uninstructed` sees arrivals | The polls' share of DPS | The device waits for its next turn |
-//! | `without_dps` | Members of a handover that have no DPS | 5 s, doubling to 1 min | The destination's queries, and twin reads at both hubs | The next pass repeats it |
-//! | `canaries` | Sampled members that have arrived | An eighth of the time since the arrival, from 1 s to 10 min | The target's twin reads | The hold stays; only three refusals drop the canary |
+//! | `arrivals/uninstructed` | Members of groups, and stragglers | 10 s, doubling to 45 min; 2 min while a group allows the target | Pages of DPS or hub queries, whichever is faster | It repeats a page, and leaves a query's devices to their turns |
+//! | `arrivals/stragglers` | Former members, absent members, and devices at another hub | 30 s, doubling to an hour; up to a day if `uninstructed` sees arrivals | The polls' share of DPS | The device waits for its next turn |
+//! | `arrivals/without_dps` | Members of a handover that have no DPS | 5 s, doubling to 1 min | The destination's queries, and twin reads at both hubs | The next pass repeats it |
+//! | `arrivals/canaries` | Sampled members that have arrived | An eighth of the time since the arrival, from 1 s to 10 min | The target's twin reads | The hold stays; only three refusals drop the canary |
 //!
 //! All progress is in the directory. The tasks hold only caches, cursors and timers, so a new leader just starts over.
 //!

@@ -11,19 +11,16 @@
 //!          → verify/absence → core's conclude → what the app is told about an absent device
 //! ```
 //!
-//! Each module depends only on those above it:
+//! The modules are layers, from the bottom to the top:
 //!
 //! | Module | Purpose |
 //! |---|---|
-//! | `outcome`, `metrics`, `hook_secrets` | Results and errors, metrics, and the secrets of the allocation hook |
-//! | `scope_access`, `config` | The credentials that a scope may use, and the crate's options |
-//! | `budget`, `epoch_cache` | Token buckets and bounded caches, which do no I/O |
-//! | `directory`, `node` | What the directory knows about a device, and the handles that all terms share |
+//! | `outcome` | Results and errors |
+//! | `node` | What all terms share: options, credentials, budgets, metrics and reads of the directory |
 //! | `azure` | Every call to DPS or a hub, with its budget, retries and errors |
-//! | `cache`, `absences`, `placements`, `drift`, `swept`, `enrolled_ids`, `group_index`, `term` | What one term has found out |
+//! | `term` | What one term has found out: cached reads, drift, placements and the results of sweeps |
 //! | `ids` | Finds registration IDs |
-//! | `hub_health` | Probes hubs, and reads an identity before its device moves |
-//! | `emptied`, `outages`, `sightings` | Watch the hubs that have devices, and read whether a device is connected |
+//! | `probes` | Watches the health of hubs, and reads whether a device is connected |
 //! | `verify` | Compares one device with Azure and repairs its mapping |
 //! | `enrollments` | Points enrollments at hubs |
 //! | `leader` | Builds the parts above for one term |

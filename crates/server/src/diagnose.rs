@@ -1,4 +1,4 @@
-//! Explains the state of devices and migrations, and resolves drift. The handlers in `rpc` call it.
+//! Explains the state of devices and migrations, and resolves drift.
 
 mod activity;
 pub(crate) mod blocked;

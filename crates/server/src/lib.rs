@@ -10,7 +10,7 @@
 //! - **Scrub** (`run/tasks`). The node verifies its memory and checkpoint daily. It rewrites damaged pages on disk, and
 //!   stops if its memory is inconsistent.
 //! - A watch releases its snapshot before it sends, so a slow client pins no pages.
-//! - The replicated counters omit finalized members, so `rpc/migration/finalized` counts them once on each node.
+//! - The replicated counters omit finalized members, so `diagnose/finalized` counts them once on each node.
 //! - A balance counts the members of migrations at their destination, so the next plan repeats no move.
 #![cfg_attr(not(test), deny(clippy::disallowed_methods))]
 

@@ -1,4 +1,4 @@
-//! Plans migrations, rollbacks and balances, and finds their risks. The handlers in `rpc` call it.
+//! Plans migrations, rollbacks and balances, and finds their risks.
 
 mod assess;
 mod balance;

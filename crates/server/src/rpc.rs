@@ -1,5 +1,5 @@
 //! The public gRPC services. A handler validates the request, calls the directory and converts the result.
-//! The rules themselves are in `berth-core`.
+//! The rules themselves are in `berth-core`. `plan` has the planning of moves, and `diagnose` the explanations.
 
 mod access;
 mod backup;

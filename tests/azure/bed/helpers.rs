@@ -1,6 +1,6 @@
-//! Lookups follow the devices that Berth has not moved, although no app reports.
+//! Fleets, steps and waits for tests that move the bed's clock themselves.
 //!
-//! All tests use S1 quotas and pages of 100 rows. `BERTH_DEVICES=20000` runs them at full size, and `--nocapture` shows their figures.
+//! The fleets have S1 quotas and pages of 100 rows. `BERTH_DEVICES=20000` gives them their full size.
 
 use std::time::Duration;
 

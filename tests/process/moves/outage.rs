@@ -1,4 +1,4 @@
-//! Devices that ignore nudges, under leader kills. `BERTH_OUTAGE=N` sets the size of the fleet.
+//! Devices that ignore nudges, under leader kills.
 
 use std::fs;
 

@@ -1,4 +1,4 @@
-//! Checks that the examples in `deploy/` parse, show the real defaults and list every setting. Also checks the manual.
+//! Checks that the examples in `deploy/` parse, show the real defaults and list every setting.
 
 use berth_edge::config_file::from_toml;
 use berth_server::config::{Config, Settings};

@@ -5,7 +5,7 @@
 //! Some devices ignore nudges, and some never register again.
 //! `BERTH_SEED=N` replays one run, and `BERTH_RUNS=N` sets the number of runs.
 //!
-//! In this model, DPS never applies a write after its call has ended. The simulation in `tests/azure` has such writes.
+//! In this model, DPS never applies a write after its call has ended. The simulation in `tests/sim` has such writes.
 
 mod device;
 mod directory;
