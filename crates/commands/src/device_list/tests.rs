@@ -173,6 +173,7 @@ fn record_without_one_id_in_the_named_field_is_refused() {
 
 #[test]
 fn errors_name_the_cause() {
+    let long_line = "x".repeat(127) + "\n";
     for (text, expected) in [
         ("device_id,hub\na", "2!the line has 1 field where the header has 2, and starts with `a`"),
         ("device_id,hub\n,h.x", "2!device ID `` is empty"),
@@ -191,7 +192,7 @@ fn errors_name_the_cause() {
         ("{\"id\":\"a\",\"importMode\":\"remove\"}", "unknown importMode"),
         ("{\"id\":\"a\",\"importMode\":\"delete\"}", "import job"),
         ("{\"arm\":{}}", "no `devices`"),
-        (&format!("id\n\"{}", "x\n".repeat(LINE_BYTES_MAX)), "2!a quote"),
+        (&format!("id\n\"{}", long_line.repeat(LINE_BYTES_MAX / 64)), "2!a quote"),
     ] {
         let found = ids(text, Purpose::Import, "");
         assert!(found.contains(expected), "{text:.80}: {found}");
