@@ -29,7 +29,7 @@ pub const FLEET: Range<Device> = load::DEVICES..load::DEVICES + 30;
 /// These are connected, and obey nudges.
 pub const AWAKE: Range<Device> = FLEET.start..FLEET.start + 20;
 /// These register only at the end. Each has its own enrollment.
-const ASLEEP: Range<Device> = AWAKE.end..AWAKE.end + 8;
+pub const ASLEEP: Range<Device> = AWAKE.end..AWAKE.end + 8;
 /// The other members have only an identity, and nobody reconfigures them.
 pub const WITH_DPS: Range<Device> = AWAKE.start..ASLEEP.end;
 /// The device of [`Trait::Wanders`].

@@ -13,9 +13,9 @@ use futures_util::future::join_all;
 use super::apps::PROMPT;
 use super::case::Trait;
 use super::cluster::{APPS, AZURE, OPERATOR, PATIENCE, Sim, endpoint};
-use super::devices::{AWAKE, DELETED, FLEET, SLEEPER, WANDERER, device_number, restart};
+use super::devices::{ASLEEP, AWAKE, DELETED, FLEET, SLEEPER, WANDERER, device_number, restart};
 use super::faults::Fault;
-use super::moves::point_group;
+use super::moves::{hubs_of, point_group};
 use super::record::Invariant;
 use crate::app::Answer;
 
@@ -54,6 +54,7 @@ impl Sim {
 
     fn end_migrations(&mut self) -> Option<Vec<v1::Migration>> {
         let started = self.world.now();
+        self.reveal_hook();
         loop {
             let operator = self.operator.clone();
             let list = async move { operator.migrations(v1::ListMigrationsRequest::default()).await };
@@ -86,10 +87,37 @@ impl Sim {
             for migration in migrations.iter().filter(|migration| is_open(migration)) {
                 let awaited = self.awaited_members(migration);
                 self.restart_devices_at_third_hubs(&awaited);
+                self.end_rollback_without_sleepers(migration);
                 let is_ready = awaited.is_empty();
                 self.call(OPERATOR, help(self.operator.clone(), migration.clone(), is_ready, has_evacuation));
             }
             self.pass(POLL_INTERVAL);
+        }
+    }
+
+    /// A leader disconnects devices that use a webhook only after DPS has called its hook.
+    fn reveal_hook(&mut self) {
+        let number = AWAKE.end - 1;
+        if self.has(Trait::Hook)
+            && self.has(Trait::Disconnects)
+            && let Some(&hub) = self.true_hubs().get(&number)
+        {
+            let azure = Arc::clone(&self.azure);
+            self.call(AZURE, async move { restart(&azure, number, hub).await });
+        }
+    }
+
+    /// The rollback of a takeover waits for the sleepers that the first migration has not brought to its source.
+    fn end_rollback_without_sleepers(&mut self, migration: &v1::Migration) {
+        let [source, target] = hubs_of(migration);
+        let hubs = self.true_hubs();
+        let is_at_third_hub = |hub: &u32| hub_name(*hub) != source && hub_name(*hub) != target;
+        let absent = hubs.range(ASLEEP).filter(|(_, hub)| is_at_third_hub(hub)).count() as u64;
+        if migration.phase() == MigrationPhase::RollingBack && absent > 0 && migration.unreachable == absent {
+            let name = migration.name.clone();
+            let request = v1::CompleteMigrationRequest { name, stragglers_max: absent, ..Default::default() };
+            let operator = self.operator.clone();
+            self.call(OPERATOR, async move { operator.complete_migration(request).await.is_ok() });
         }
     }
 
