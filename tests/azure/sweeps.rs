@@ -3,7 +3,7 @@
 mod costs;
 mod counts;
 mod first_load;
-mod imported_scope;
+mod scope_removal;
 mod second_identities;
 
 use std::collections::BTreeSet;
