@@ -20,7 +20,7 @@ mod relays;
 mod watcher;
 mod wire;
 
-use berth_tests::final_check::{FinalCheck, expect_errors};
+use berth_tests::final_check::FinalCheck;
 use berth_tests::seeds::{Model, catch, check_kept, check_random, run_all};
 
 use self::case::Case;
@@ -73,7 +73,6 @@ impl Model for Case {
         let _logs = std::env::var("BERTH_LOG").ok().map(|filter| record::print_logs(&filter));
         let record = Record::default();
         let result = catch(|| {
-            let _expected = expect_errors(&["NO_QUORUM"]);
             let check = FinalCheck::begin();
             let mut sim = Sim::start(self, record.clone());
             sim.take_steps(&self.steps);

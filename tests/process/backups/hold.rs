@@ -12,6 +12,7 @@ use berth_client::{
 use berth_emulator::Command;
 use berth_proto::{ReadToken, v1};
 use berth_tests::azure::{Azure, HOOK_CODE, SCOPE, device};
+use berth_tests::final_check::expect_errors;
 use berth_tests::process::{Cluster, ClusterOptions, WAIT_TIMEOUT, eventually};
 use serde_json::{Value, json};
 use tempfile::TempDir;
@@ -152,6 +153,7 @@ async fn markers_from_after_the_backup_are_released_without_a_sweep() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn client_follows_restore_and_ignores_superseded_node() {
+    let _expected = expect_errors(&["this node is superseded"]);
     let dir = TempDir::new().unwrap();
     let [mut old, mut new] = [(); 2].map(|()| Cluster::start(binary(), 1, ClusterOptions::default()));
     new.kill(0);

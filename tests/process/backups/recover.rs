@@ -4,6 +4,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 
+use berth_tests::final_check::expect_errors;
 use berth_tests::load::{Caller, WriteAttempt, read_at};
 use berth_tests::process::{Cluster, Health, eventually};
 use serde_json::json;
@@ -64,6 +65,7 @@ async fn each_survivor_keeps_every_stored_write() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn unsafe_recovery_is_refused_and_killed_recovery_can_be_repeated() {
+    let _expected = expect_errors(&["was interrupted"]);
     let (mut cluster, caller) = start(3).await;
     cluster.assert_equal_digests().await;
     let (dir, recover) = (data_dir(&cluster, 0), recover_command(&cluster, 0));

@@ -8,6 +8,7 @@ use std::process::{Command, Stdio};
 use std::time::Instant;
 
 use berth_backup::keys::Keys;
+use berth_tests::final_check::expect_errors;
 use berth_tests::load::Caller;
 use berth_tests::process::{Cluster, ClusterOptions, Health, WAIT_TIMEOUT, eventually};
 use serde_json::Value;
@@ -235,6 +236,7 @@ async fn damaged_backup_or_unsafe_restore_is_refused() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn killed_backup_and_restore_can_be_repeated() {
+    let _expected = expect_errors(&["was interrupted"]);
     let (mut cluster, _) = start(1).await;
     let dir = data_dir(&cluster, 0);
     let backup = format!("backup --out {dir}.berth {}", at(&cluster, 0));

@@ -1,6 +1,7 @@
 //! Membership changes and leadership transfers through `berth cluster`.
 
 use berth_proto::v1;
+use berth_tests::final_check::expect_errors;
 use berth_tests::load::Load;
 use berth_tests::node::NodeBuilder;
 use berth_tests::process::{Cluster, ClusterOptions, Health, WAIT_TIMEOUT, eventually};
@@ -9,8 +10,11 @@ use crate::common::{binary, seed};
 use crate::durability::crash::{ACCEPTED_MIN, LOOKUPS_MIN, finish_and_verify};
 use crate::operations::environment::berth;
 
+const ERRORS: &[&str] = &["was removed from its cluster"];
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn cluster_grows_to_five_survives_two_kills_and_shrinks() {
+    let _expected = expect_errors(ERRORS);
     let seed = seed();
     let mut cluster = Cluster::start(binary(), 3, ClusterOptions::default());
     cluster.wait_all_ready().await;
@@ -88,6 +92,7 @@ async fn transfer_to_leader_or_dead_node_causes_no_election() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn missing_voter_is_reported_until_founder_is_replaced() {
+    let _expected = expect_errors(ERRORS);
     let mut cluster = Cluster::start(binary(), 3, ClusterOptions::default());
     cluster.wait_all_ready().await;
     let learner = cluster.join();

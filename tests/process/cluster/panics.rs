@@ -3,6 +3,7 @@
 
 use berth_proto::v1;
 use berth_tests::azure::{Azure, device};
+use berth_tests::final_check::expect_errors;
 use berth_tests::process::{Cluster, ClusterOptions, eventually};
 use tempfile::TempDir;
 
@@ -68,6 +69,7 @@ impl FaultyCluster {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn migration_finishes_after_its_driver_has_panicked() {
+    let _expected = expect_errors(&["panicked"]);
     let (faulty, _azure) = FaultyCluster::with_fleet(3).await;
     let cluster = &faulty.cluster;
     handover::create(cluster, v1::MigrationMode::Handover, DEVICES).await;
@@ -89,6 +91,7 @@ async fn migration_finishes_after_its_driver_has_panicked() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn migration_finishes_after_its_worker_has_panicked() {
+    let _expected = expect_errors(&["panicked"]);
     let (faulty, _azure) = FaultyCluster::with_fleet(1).await;
     handover::create(&faulty.cluster, v1::MigrationMode::Handover, DEVICES).await;
     faulty.break_task("scope-worker");
@@ -99,6 +102,7 @@ async fn migration_finishes_after_its_worker_has_panicked() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn sweep_that_has_panicked_does_not_block_the_next() {
+    let _expected = expect_errors(&["panicked"]);
     let (faulty, _azure) = FaultyCluster::with_fleet(1).await;
     faulty.break_task("sweep");
     let cli = faulty.cluster.cli(0);
@@ -111,6 +115,7 @@ async fn sweep_that_has_panicked_does_not_block_the_next() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn writes_resume_after_their_task_has_panicked() {
+    let _expected = expect_errors(&["panicked"]);
     let faulty = FaultyCluster::start(1, String::new()).await;
     faulty.break_task("writes");
     faulty.await_conditions("writes", 1).await;
@@ -122,6 +127,7 @@ async fn writes_resume_after_their_task_has_panicked() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn monitor_reports_its_own_panic() {
+    let _expected = expect_errors(&["panicked"]);
     let faulty = FaultyCluster::start(1, String::new()).await;
     faulty.break_task("monitor");
     faulty.await_conditions("monitor", 1).await;
@@ -130,6 +136,7 @@ async fn monitor_reports_its_own_panic() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn panic_in_the_store_stops_the_node() {
+    let _expected = expect_errors(&["panicked"]);
     let mut faulty = FaultyCluster::start(1, String::new()).await;
     faulty.break_task("checkpoints");
     let status = faulty.cluster.wait_for_exit(0).expect("the node stops");

@@ -10,6 +10,7 @@ use berth_tests::load::{Caller, Load, read_at};
 use berth_tests::process::{Cluster, ClusterOptions, Health, copy_dir, eventually, files_below, flip_bit};
 
 use crate::common::{binary, rounds, seed, write};
+use berth_tests::final_check::expect_errors;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
@@ -90,6 +91,7 @@ async fn start_damaged(cluster: &mut Cluster, expected: &[Option<ObservedMapping
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn flipped_bits_never_cause_wrong_results() {
+    let _expected = expect_errors(&["ERROR"]);
     let seed = seed();
     let mut random = StdRng::seed_from_u64(seed);
     let (mut cluster, expected) = cluster_with_history(seed, 1).await;
@@ -121,6 +123,7 @@ async fn flipped_bits_never_cause_wrong_results() {
 /// from its peers.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn node_with_truncated_log_catches_up() {
+    let _expected = expect_errors(&["ERROR"]);
     let seed = seed();
     // Prevent checkpoints, so that only the peers have the lost entry.
     let (mut cluster, expected) = cluster_with_history(seed, 3_600).await;

@@ -6,12 +6,15 @@ mod same_term;
 use std::fs;
 use std::time::{Duration, Instant};
 
+use berth_tests::final_check::expect_errors;
 use berth_tests::load::{Caller, WriteAttempt, read_at};
 use berth_tests::node::NodeBuilder;
 use berth_tests::process::{Cluster, ClusterOptions, Network, copy_dir, eventually};
 
 use crate::cluster::membership::cluster_command;
 use crate::common::binary;
+
+const ERRORS: &[&str] = &["HISTORY_FORKED", "REPLICAS_DIFFER", "was removed from its cluster"];
 
 const DEVICE: u32 = 0;
 const OLD_HUB: u32 = 0;
@@ -110,6 +113,7 @@ async fn write(caller: &Caller, node: usize, device: u32, hub: u32) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn reverted_node_gives_deposed_leader_no_quorum() {
+    let _expected = expect_errors(ERRORS);
     let mut scene = Scene::start().await;
     let ([deposed, ..], _) = scene.revert_follower().await;
     let attempts = async {
@@ -133,6 +137,7 @@ async fn reverted_node_gives_deposed_leader_no_quorum() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn fork_after_long_partition_stops_all_nodes_until_one_history_is_chosen() {
+    let _expected = expect_errors(ERRORS);
     let mut scene = Scene::start().await;
     let ([deposed, reverted, witness], restarted) = scene.revert_follower().await;
     // The two treat the silent voter as dead, and continue without it. Load can only lengthen their wait.
@@ -211,6 +216,7 @@ async fn voter_that_cannot_call_out_blocks_election_only_briefly() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn wrong_replica_is_found_under_load_and_stops_serving() {
+    let _expected = expect_errors(ERRORS);
     // The first node, which usually leads, keeps fewer replies than the others.
     let cluster = NodeBuilder::default()
         .start_cluster_with(|index, node| {

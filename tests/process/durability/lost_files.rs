@@ -3,9 +3,12 @@
 use std::fs;
 use std::path::Path;
 
+use berth_tests::final_check::expect_errors;
 use berth_tests::process::{Cluster, ClusterOptions, copy_dir, eventually, pages_dirs};
 
 use crate::common::binary;
+
+const ERRORS: &[&str] = &["FILES_LOST", "was deleted or replaced", "has lost files", "DISK_FULL"];
 
 const HUB: &str = "a.azure-devices.net";
 
@@ -53,11 +56,13 @@ async fn assert_single_node_keeps_its_last_copy(lose: impl FnOnce(&Path)) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn node_without_its_directory_refuses_writes_and_exports() {
+    let _expected = expect_errors(ERRORS);
     assert_single_node_keeps_its_last_copy(|data| fs::remove_dir_all(data).unwrap()).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn node_without_its_log_refuses_writes_and_backs_up() {
+    let _expected = expect_errors(ERRORS);
     let cluster = start(1, ClusterOptions::production()).await;
     fs::remove_dir_all(cluster.nodes()[0].data_dir.join("log")).unwrap();
     await_condition(&cluster, 0).await;
@@ -71,6 +76,7 @@ async fn node_without_its_log_refuses_writes_and_backs_up() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn node_without_its_log_writes_its_last_checkpoint() {
+    let _expected = expect_errors(ERRORS);
     let mut cluster = start(1, ClusterOptions::production()).await;
     let data = cluster.nodes()[0].data_dir.clone();
     fs::remove_dir_all(data.join("log")).unwrap();
@@ -82,6 +88,7 @@ async fn node_without_its_log_writes_its_last_checkpoint() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn node_without_its_pages_refuses_writes_and_exports() {
+    let _expected = expect_errors(ERRORS);
     assert_single_node_keeps_its_last_copy(|data| {
         fs::remove_dir_all(data.join(&pages_dirs(data).0[0])).unwrap()
     })
@@ -90,6 +97,7 @@ async fn node_without_its_pages_refuses_writes_and_exports() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn node_whose_directory_is_replaced_by_a_copy_refuses_writes_and_exports() {
+    let _expected = expect_errors(ERRORS);
     assert_single_node_keeps_its_last_copy(|data| {
         let copy = data.with_extension("copy");
         copy_dir(data, &copy);
@@ -101,6 +109,7 @@ async fn node_whose_directory_is_replaced_by_a_copy_refuses_writes_and_exports()
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn node_without_its_directory_backs_up_a_checkpoint_that_has_every_write() {
+    let _expected = expect_errors(ERRORS);
     let cluster = start(1, ClusterOptions::default()).await;
     let is_checkpointed = eventually(|| async {
         let status = cluster.status(0).await?;
@@ -120,6 +129,7 @@ async fn node_without_its_directory_backs_up_a_checkpoint_that_has_every_write()
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn leader_without_its_files_hands_over() {
+    let _expected = expect_errors(ERRORS);
     let cluster = start(3, ClusterOptions::production()).await;
     let leader = cluster.leader().await;
     let other = (leader + 1) % 3;

@@ -3,6 +3,7 @@
 use std::fs;
 use std::time::{Duration, Instant};
 
+use berth_tests::final_check::expect_errors;
 use berth_tests::load::{Caller, read_at};
 use berth_tests::process::{Cluster, ClusterOptions, Health, copy_dir, eventually};
 
@@ -208,6 +209,7 @@ async fn wiped_founder_rejoins_with_unchanged_flags() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn superseded_majority_exits_and_stays_refused() {
+    let _expected = expect_errors(&["this node is superseded"]);
     for is_moved in [false, true] {
         let mut cluster = start_cluster().await;
         (0..3).for_each(|node| cluster.kill(node));

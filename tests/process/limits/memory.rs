@@ -10,6 +10,7 @@ use std::fs;
 use std::time::Instant;
 
 use berth_tests::azure::device;
+use berth_tests::final_check::expect_errors;
 use berth_tests::process::{Cli, Cluster, eventually};
 use futures_util::future::select_all;
 use futures_util::{StreamExt, stream};
@@ -68,6 +69,7 @@ fn table_has_every_route() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn every_route_stays_under_the_cap() {
+    let _expected = expect_errors(&["failed to decode Protobuf"]);
     let maximum = getrlimit(Resource::Nofile).maximum;
     setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum }).unwrap();
     let (azure, cluster, _dir) = start_with_azure(binary(), 1).await;

@@ -4,6 +4,7 @@ mod prometheus;
 
 use std::fs;
 
+use berth_tests::final_check::expect_errors;
 use berth_tests::process::{Cluster, ClusterOptions, eventually};
 use serde_json::Value;
 
@@ -131,6 +132,7 @@ async fn fill_and_migration_progress_are_reported() {
 
 #[tokio::test]
 async fn node_restarts_on_a_full_disk_and_reports_it() {
+    let _expected = expect_errors(&["DISK_FULL", "the disk is nearly full"]);
     let Some(tmpfs) = Tmpfs::mount(100) else { return };
     let options =
         ClusterOptions { data_dirs: vec![tmpfs.data_dir()], checkpoint_seconds: 600, ..Default::default() };

@@ -7,6 +7,7 @@ use berth_proto::v1;
 use berth_proto::v1::device_service_client::DeviceServiceClient;
 use berth_proto::v1::reconcile_service_client::ReconcileServiceClient;
 use berth_tests::azure::{HOOK_CODE, device};
+use berth_tests::final_check::expect_errors;
 use berth_tests::process::{Cli, Cluster, ClusterOptions, Security, eventually, role_file};
 use futures_util::future::join_all;
 use serde_json::{Value, json};
@@ -16,6 +17,8 @@ use tower::ServiceExt;
 use crate::backups::hold::{call_hook_for, start_with_azure, wait_for_output};
 use crate::common::binary;
 use crate::moves::cut_overs::HUBS;
+
+const ERRORS: &[&str] = &["audit lines were lost"];
 
 const A: &str = "a.example.net";
 const B: &str = "b.example.net";
@@ -280,6 +283,7 @@ async fn refused_http_request_is_recorded_once_as_its_call() {
 
 #[tokio::test]
 async fn cluster_records_each_call_once_as_its_caller() {
+    let _expected = expect_errors(&["was removed from its cluster"]);
     // The leader must keep its quorum while the follower is paused.
     let extra_config = "[raft]\nelection_min_ms = 3000\nelection_max_ms = 4000\n".to_owned();
     let mut cluster = start(ClusterOptions { extra_config, ..with_roles(Security::Tls) }).await;
@@ -363,6 +367,7 @@ async fn scheduled_backup_is_recorded() {
 #[cfg(target_os = "linux")]
 #[tokio::test]
 async fn file_is_reopened_and_full_disk_does_not_stop_writes() {
+    let _expected = expect_errors(ERRORS);
     let dir = TempDir::new().unwrap();
     let (file, rotated) = (dir.path().join("audit"), dir.path().join("audit.1"));
     let mut cluster = start_with_file(&file, ClusterOptions::default()).await;
@@ -385,6 +390,7 @@ async fn file_is_reopened_and_full_disk_does_not_stop_writes() {
 
 #[tokio::test]
 async fn refusals_do_not_displace_changes_while_file_is_blocked() {
+    let _expected = expect_errors(ERRORS);
     let dir = TempDir::new().unwrap();
     let file = dir.path().join("audit");
     let mut cluster = start_with_file(&file, with_roles(Security::Tls)).await;

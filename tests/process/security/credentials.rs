@@ -8,6 +8,7 @@ use std::process::Command;
 use berth_amqp::{Address, Client, Message};
 use berth_emulator::{RunningEmulator, WallClock};
 use berth_tests::emulator::{EmulatorBuilder, KEY, policy};
+use berth_tests::final_check::expect_errors;
 use berth_tests::process::{Cli, Cluster, ClusterOptions, WAIT_TIMEOUT, eventually};
 use serde_json::Value;
 use tempfile::TempDir;
@@ -169,6 +170,7 @@ async fn new_stamp_needs_only_apply() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn credential_changes_need_no_restart() {
+    let _expected = expect_errors(&["cannot reload azure.hub_credentials"]);
     // The default connection string names hub `A`, and signs for hub `B` too.
     let mut site = CredentialBed::start(1, "'*' = 'file:DIR/a'").await;
     site.add_stamp("new", "new = 'yes'", B);

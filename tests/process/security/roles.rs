@@ -8,6 +8,7 @@ use berth_auth::token::StaticTokenHash;
 use berth_proto::v1;
 use berth_proto::v1::lookup_service_client::LookupServiceClient;
 use berth_proto::v1::topology_service_client::TopologyServiceClient;
+use berth_tests::final_check::expect_errors;
 use berth_tests::process::{Cluster, ClusterOptions, Security, eventually, role_file};
 use serde_json::{Value, json};
 use tonic::{Code, Request};
@@ -134,6 +135,7 @@ async fn commands_work_with_their_intended_role() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn status_shows_modes_role_files_and_insecure_callers() {
+    let _expected = expect_errors(&["cannot reload the role file"]);
     let mut cluster = start(1, options(Security::Mixed)).await;
     let learner = cluster.join();
     cluster.wait_all_ready().await;

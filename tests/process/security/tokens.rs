@@ -4,6 +4,7 @@ use std::fs;
 
 use berth_proto::v1::WhoAmIRequest;
 use berth_proto::v1::access_service_client::AccessServiceClient;
+use berth_tests::final_check::expect_errors;
 use berth_tests::issuer::{MockIssuer, SigningKey, TENANT, entra_claims, now_s, signing_input};
 use berth_tests::process::{Cli, Cluster, ClusterOptions, Security, eventually};
 use serde_json::{Value, json};
@@ -235,6 +236,7 @@ async fn node_survives_issuer_outage_and_key_rotation() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn role_file_reloads_and_keeps_last_valid_version() {
+    let _expected = expect_errors(&["role file"]);
     let issuer = MockIssuer::start().await;
     let mut node = Node::start(&oidc_file(&issuer, "viewer")).await;
     let anna = || issuer.token(&issuer.claims("anna"));

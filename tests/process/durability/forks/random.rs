@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use berth_tests::final_check::expect_errors;
 use berth_tests::load::read_at;
 use berth_tests::process::{copy_dir, eventually};
 use rand::rngs::StdRng;
@@ -77,6 +78,7 @@ async fn ends_with_alarm(seed: u64, reverts: bool) -> bool {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn reverted_disk_ends_with_one_history_or_an_alarm() {
+    let _expected = expect_errors(&["HISTORY_FORKED"]);
     println!("alarm: {}", ends_with_alarm(seed(), true).await);
 }
 

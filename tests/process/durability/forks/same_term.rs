@@ -2,11 +2,14 @@
 
 use std::time::Instant;
 
+use berth_tests::final_check::expect_errors;
 use berth_tests::load::device_id;
 use berth_tests::process::{Cluster, ClusterOptions, copy_dir, eventually};
 
 use super::{NEW_HUB, Scene, write};
 use crate::common::binary;
+
+const ERRORS: &[&str] = &["HISTORY_FORKED", "REPLICAS_DIFFER"];
 
 const FIRST_DEVICES: u32 = 100;
 const SECOND_DEVICES: u32 = 200;
@@ -78,6 +81,7 @@ impl Scene {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn leader_that_lacks_entries_of_its_term_stops_before_any_write() {
+    let _expected = expect_errors(ERRORS);
     let mut scene = Scene::start().await;
     scene.win_term_twice(20, 0).await;
     scene.heal_and_assert_all_stop().await;
@@ -86,6 +90,7 @@ async fn leader_that_lacks_entries_of_its_term_stops_before_any_write() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn longer_second_history_is_found_after_restarts_and_both_can_be_read() {
+    let _expected = expect_errors(ERRORS);
     let mut scene = Scene::start().await;
     let [reverted, witness] = scene.win_term_twice(5, 20).await;
     for node in [reverted, 3 - reverted - witness] {

@@ -7,6 +7,7 @@ use berth_proto::error::ApiError;
 use berth_proto::v1;
 use berth_proto::v1::cluster_service_client::ClusterServiceClient;
 use berth_proto::v1::device_service_client::DeviceServiceClient;
+use berth_tests::final_check::expect_errors;
 use berth_tests::history::assert_linearizable;
 use berth_tests::load::{Caller, HUBS, Load, WriteAttempt, read_at};
 use berth_tests::process::{Cluster, ClusterOptions, Health, eventually};
@@ -15,6 +16,8 @@ use rand::RngExt;
 use super::mount::Tmpfs;
 use super::{REFUSED, UNAVAILABLE, assert_fails, berth};
 use crate::common::{binary, write};
+
+const ERRORS: &[&str] = &["DISK_FULL", "the disk is nearly full", "No space left"];
 
 /// File system size. Writes require 5% of it to be free.
 const SIZE_MIB: u32 = 192;
@@ -41,6 +44,7 @@ async fn assign(cluster: &Cluster, device: &str, hub: u32) -> Result<u64, ApiErr
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn nearly_full_disk_refuses_writes_but_serves_lookups() {
+    let _expected = expect_errors(ERRORS);
     let Some(tmpfs) = Tmpfs::mount(SIZE_MIB) else { return };
     let options = ClusterOptions {
         ballast_mib: BALLAST_MIB,
@@ -126,6 +130,7 @@ async fn nearly_full_disk_refuses_writes_but_serves_lookups() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn leader_with_nearly_full_disk_transfers_leadership() {
+    let _expected = expect_errors(ERRORS);
     let Some(tmpfs) = Tmpfs::mount(SIZE_MIB) else { return };
     let mut cluster = Cluster::start(
         binary(),
@@ -168,6 +173,7 @@ async fn start_with_full_follower(tmpfs: &Tmpfs) -> (Cluster, Caller) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn nearly_full_node_hands_over_after_each_election_that_it_wins() {
+    let _expected = expect_errors(ERRORS);
     let Some(tmpfs) = Tmpfs::mount(SIZE_MIB) else { return };
     let (mut cluster, caller) = start_with_full_follower(&tmpfs).await;
     for round in 0..3 {
@@ -186,6 +192,7 @@ async fn nearly_full_node_hands_over_after_each_election_that_it_wins() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn transfer_avoids_a_nearly_full_node() {
+    let _expected = expect_errors(ERRORS);
     let Some(tmpfs) = Tmpfs::mount(SIZE_MIB) else { return };
     let (cluster, _) = start_with_full_follower(&tmpfs).await;
     let transfer = |command| {
@@ -206,6 +213,7 @@ async fn transfer_avoids_a_nearly_full_node() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn full_disk_stops_the_node_without_data_loss() {
+    let _expected = expect_errors(ERRORS);
     let Some(tmpfs) = Tmpfs::mount(SIZE_MIB) else { return };
     let seed = rand::rng().random();
     println!("seed {seed}");
