@@ -51,7 +51,8 @@ class Guide(unittest.TestCase):
         environment = {name: value for name, value in os.environ.items() if name.startswith(("PIP_", "PYTHON", "LD_"))}
         environment |= {"PATH": f"{work}:{os.environ['PATH']}", "HOME": str(work), "TMPDIR": str(work)}
         with (work / "output").open("w") as log:
-            command = ["timeout", "150", "bash", "-e", "script"]
+            # The limit includes `pip install`, which takes two minutes beside a build.
+            command = ["timeout", "480", "bash", "-e", "script"]
             code = subprocess.call(command, cwd=work, env=environment, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
         output = (work / "output").read_text()
         logs = "".join(f"--- {path.name}\n{path.read_text()[-1500:]}" for path in work.glob("switch/*.log"))
