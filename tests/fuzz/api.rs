@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use berth_proto::RawCodec;
 use berth_proto::v1;
+use berth_tests::final_check::expect_errors;
 use berth_tests::node::{BlockingNode, NodeBuilder};
 use bytes::Bytes;
 use futures_util::stream;
@@ -173,6 +174,7 @@ fn calls(fuzz: &mut Fuzzer) -> Vec<(&'static str, Vec<Vec<u8>>)> {
 
 #[test]
 fn mutated_requests_cause_no_internal_error() {
+    let _expected = expect_errors(&["failed to decode Protobuf"]);
     let mut fuzz = Fuzzer::new("client requests", 3);
     let node = NodeBuilder::default().start_blocking();
     let channel = {
