@@ -4,6 +4,7 @@
 //! The tests of one program share a log. An error therefore fails each test whose node was running, and a declaration
 //! holds for all of them. Run a failed test alone to see whether the error is its own.
 
+use std::cell::Cell;
 use std::fmt::{Debug, Write as _};
 use std::sync::{Mutex, Once};
 use std::thread::ThreadId;
@@ -27,6 +28,10 @@ const TRANSIENT: [&str; 7] = [
 /// The unexpected errors and the panics of this process.
 static PROBLEMS: Mutex<Vec<String>> = Mutex::new(Vec::new());
 static EXPECTED: Mutex<Vec<(ThreadId, &str)>> = Mutex::new(Vec::new());
+
+thread_local! {
+    static HAS_NODE: Cell<bool> = const { Cell::new(false) };
+}
 
 /// Declares the errors that this test causes: the kind of a condition, or a part of a line. Drop the result after the nodes.
 pub fn expect_errors(parts: &[&'static str]) -> ExpectedErrors {
@@ -55,6 +60,7 @@ impl FinalCheck {
     pub fn begin() -> Self {
         static INSTALL: Once = Once::new();
         INSTALL.call_once(collect_problems);
+        HAS_NODE.set(true);
         Self { earlier_problems: PROBLEMS.lock().unwrap().len() }
     }
 
@@ -99,7 +105,10 @@ fn collect_problems() {
 fn note(problem: String) {
     // The threads of a node that a test has halted or dropped can outlive its temporary directory.
     let is_from_ended_node = problem.starts_with("berth_store::disk::presence");
-    if !is_from_ended_node && !is_expected(&problem, |_| true) {
+    // The thread of a test has the test's path as its name.
+    let is_on_test_thread = std::thread::current().name().is_some_and(|name| name.contains("::"));
+    let is_from_other_test = is_on_test_thread && !HAS_NODE.get();
+    if !is_from_ended_node && !is_from_other_test && !is_expected(&problem, |_| true) {
         PROBLEMS.lock().unwrap().push(problem);
     }
 }
