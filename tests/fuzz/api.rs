@@ -21,9 +21,6 @@ use tonic::{Code, Request, Status};
 use crate::Fuzzer;
 use crate::wire::{assignments, desired, packed};
 
-/// The other tests of this program damage their stores, and share the log.
-const DAMAGED_STORES: &str = "berth_store::";
-
 /// Detects a node that hangs.
 const CALL_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -177,7 +174,7 @@ fn calls(fuzz: &mut Fuzzer) -> Vec<(&'static str, Vec<Vec<u8>>)> {
 
 #[test]
 fn mutated_requests_cause_no_internal_error() {
-    let _expected = expect_errors(&["failed to decode Protobuf", DAMAGED_STORES]);
+    let _expected = expect_errors(&["failed to decode Protobuf"]);
     let mut fuzz = Fuzzer::new("client requests", 3);
     let node = NodeBuilder::default().start_blocking();
     let channel = {
@@ -249,7 +246,6 @@ hubs:
 /// The command either succeeds, or prints a one-line error and exits with code 1 or 3.
 #[test]
 fn mutated_topology_file_applies_or_fails_cleanly() {
-    let _expected = expect_errors(&[DAMAGED_STORES]);
     let mut fuzz = Fuzzer::new("topology files", 8);
     let node = NodeBuilder::default().start_blocking();
     for round in 0..fuzz.rounds {

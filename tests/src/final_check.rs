@@ -1,15 +1,17 @@
 //! The check that ends every test with a node: no task has panicked, each logged error was expected, and the counters
 //! equal a recount. Unit tests with a node include this file.
 //!
-//! The tests of one program share a log. An error therefore fails each test whose node was running, and a declaration
-//! holds for all of them. Run a failed test alone to see whether the error is its own.
+//! The tests of one program share a log. An error counts for the test on whose thread or runtimes it occurred. An error on
+//! the shared scan pool, or outside a runtime, counts for each test whose node was running. A declaration holds for all tests.
 
-use std::cell::Cell;
 use std::fmt::{Debug, Write as _};
 use std::sync::{Mutex, Once};
 use std::thread::ThreadId;
 
+use berth_consensus::raft::RaftNode;
+use berth_edge::tasks::Task;
 use berth_store::machine::Snapshot;
+use tokio::runtime::{self, Handle};
 use tracing::field::Field;
 use tracing_subscriber::filter::Targets;
 use tracing_subscriber::layer::{Context, Layer, SubscriberExt as _};
@@ -26,11 +28,15 @@ const TRANSIENT: [&str; 7] = [
 ];
 
 /// The unexpected errors and the panics of this process.
-static PROBLEMS: Mutex<Vec<String>> = Mutex::new(Vec::new());
+static PROBLEMS: Mutex<Vec<Problem>> = Mutex::new(Vec::new());
 static EXPECTED: Mutex<Vec<(ThreadId, &str)>> = Mutex::new(Vec::new());
 
-thread_local! {
-    static HAS_NODE: Cell<bool> = const { Cell::new(false) };
+struct Problem {
+    text: String,
+    thread: ThreadId,
+    runtime: Option<runtime::Id>,
+    /// The thread can belong to any node.
+    is_shared: bool,
 }
 
 /// Declares the errors that this test causes: the kind of a condition, or a part of a line. Drop the result after the nodes.
@@ -50,9 +56,10 @@ impl Drop for ExpectedErrors {
 }
 
 /// The check of a node in this process.
-#[derive(Clone, Copy)]
 pub struct FinalCheck {
     earlier_problems: usize,
+    thread: ThreadId,
+    runtimes: Vec<runtime::Id>,
 }
 
 impl FinalCheck {
@@ -60,16 +67,37 @@ impl FinalCheck {
     pub fn begin() -> Self {
         static INSTALL: Once = Once::new();
         INSTALL.call_once(collect_problems);
-        HAS_NODE.set(true);
-        Self { earlier_problems: PROBLEMS.lock().unwrap().len() }
+        Self {
+            earlier_problems: PROBLEMS.lock().unwrap().len(),
+            thread: std::thread::current().id(),
+            runtimes: Vec::from_iter(current_runtime()),
+        }
     }
 
-    pub fn end(self, state: &Snapshot) {
+    /// Adds Raft's runtime. A simulated node has none.
+    pub async fn include(&mut self, raft: &RaftNode) {
+        let (send, runtime) = tokio::sync::oneshot::channel();
+        raft.spawn("final-check", Task::essential(async move { send.send(Handle::current().id()).unwrap() }));
+        self.runtimes.push(runtime.await.unwrap());
+    }
+
+    pub fn end(&self, state: &Snapshot) {
         if !std::thread::panicking() {
-            let problems = PROBLEMS.lock().unwrap()[self.earlier_problems..].to_vec();
-            assert_none(&problems);
+            assert_none(&self.problems());
             state.recount().unwrap();
         }
+    }
+
+    fn problems(&self) -> Vec<String> {
+        let is_on_own_runtime =
+            |problem: &Problem| problem.runtime.is_some_and(|id| self.runtimes.contains(&id));
+        PROBLEMS.lock().unwrap()[self.earlier_problems..]
+            .iter()
+            .filter(|problem| {
+                problem.is_shared || problem.thread == self.thread || is_on_own_runtime(problem)
+            })
+            .map(|problem| problem.text.clone())
+            .collect()
     }
 }
 
@@ -102,15 +130,27 @@ fn collect_problems() {
     }));
 }
 
-fn note(problem: String) {
-    // The threads of a node that a test has halted or dropped can outlive its temporary directory.
-    let is_from_ended_node = problem.starts_with("berth_store::disk::presence");
-    // The thread of a test has the test's path as its name.
-    let is_on_test_thread = std::thread::current().name().is_some_and(|name| name.contains("::"));
-    let is_from_other_test = is_on_test_thread && !HAS_NODE.get();
-    if !is_from_ended_node && !is_from_other_test && !is_expected(&problem, |_| true) {
-        PROBLEMS.lock().unwrap().push(problem);
+fn note(text: String) {
+    if is_expected(&text, |_| true) || misses_its_directory(&text) {
+        return;
     }
+    let thread = std::thread::current();
+    let name = thread.name().unwrap_or_default();
+    let runtime = current_runtime();
+    // The thread of a test has the test's path as its name.
+    let is_shared = name == "berth-scan" || (runtime.is_none() && !name.contains("::"));
+    PROBLEMS.lock().unwrap().push(Problem { text, thread: thread.id(), runtime, is_shared });
+}
+
+/// These two threads of a dropped node can outlive its temporary directory. A running node that loses its files also logs
+/// `FILES_LOST`.
+fn misses_its_directory(text: &str) -> bool {
+    text.starts_with("berth_store::disk::presence")
+        || (text.starts_with("berth_edge::audit::queue") && text.contains("(os error 2)"))
+}
+
+fn current_runtime() -> Option<runtime::Id> {
+    Handle::try_current().ok().map(|handle| handle.id())
 }
 
 /// `counts` selects the tests whose declarations apply.

@@ -58,7 +58,7 @@ impl NodeBuilder {
                 address.get_or_insert_with(|| "127.0.0.1:0".to_owned());
             }
             let config = || Config::from_settings(settings.clone()).unwrap();
-            let check = FinalCheck::begin();
+            let mut check = FinalCheck::begin();
             // A node that was halted in this process can still have a thread that holds its log.
             let started = eventually(|| async {
                 match Node::start(config(), self.dependencies.clone()).await {
@@ -67,6 +67,7 @@ impl NodeBuilder {
                 }
             });
             let node = started.await.expect("the log stays locked").unwrap();
+            check.include(node.raft()).await;
             let running = RunningNode { node: Some(node), check, builder: self };
             running.wait_until_ready().await;
             running

@@ -45,8 +45,9 @@ impl VerifierBed {
     pub(super) async fn empty(clock: Arc<dyn Clock>) -> Self {
         // The record has about 20,000 writes, which would wait a minute for a disk.
         let dir = tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir()).unwrap();
-        let check = FinalCheck::begin();
+        let mut check = FinalCheck::begin();
         let (raft, directory) = start_node(&dir, &clock).await;
+        check.include(&raft).await;
         Self { reconciler: reconciler(directory, raft, clock, Arc::new(NoAzure)), dir, check }
     }
 

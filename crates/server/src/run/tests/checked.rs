@@ -13,8 +13,10 @@ pub(super) struct CheckedNode {
 
 impl CheckedNode {
     pub(super) async fn start(config: Config, dependencies: Dependencies) -> Result<Self, StartError> {
-        let check = FinalCheck::begin();
-        Ok(Self { node: Some(Node::start(config, dependencies).await?), check })
+        let mut check = FinalCheck::begin();
+        let node = Node::start(config, dependencies).await?;
+        check.include(node.raft()).await;
+        Ok(Self { node: Some(node), check })
     }
 
     pub(super) async fn shutdown(mut self) {
