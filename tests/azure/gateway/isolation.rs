@@ -47,6 +47,8 @@ async fn three_hung_hubs_leave_permits(kind: Kind) {
         let address = silent.local_addr().unwrap().to_string();
         let addresses = HUBS[1..].iter().map(|hub| ((*hub).to_owned(), address.clone()));
         settings.azure.addresses = Some(addresses.collect());
+        // A silent TLS handshake would time out, and its retry would pass for the connection of a new call.
+        settings.azure.plain_http = Some(true);
     })
     .await;
     test.bed.berth(&format!("hub create {} --stamp s", HUBS[3])).await;
