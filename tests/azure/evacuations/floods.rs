@@ -63,6 +63,8 @@ impl MigrationTest {
     async fn wait_for_updates(&self, count: u64) -> (u64, u64) {
         let mut updates = self.enrollment_writes().await.0;
         while updates < count {
+            // Each count visits all enrollments, so it is too slow for a tight loop.
+            tokio::time::sleep(Duration::from_millis(250)).await;
             let more =
                 eventually(|| async { Some(self.enrollment_writes().await.0).filter(|now| *now > updates) });
             updates = more.await.unwrap_or_else(|| panic!("the move has stopped after {updates} updates"));
