@@ -1,6 +1,7 @@
 //! The command tree. Each command defines its flags in its own module.
 
 use std::ffi::OsString;
+use std::sync::LazyLock;
 
 use berth_commands::ClientCommand;
 use berth_commands::options::GlobalArgs;
@@ -89,10 +90,13 @@ impl Cli {
 }
 
 /// Builds the command tree. Each flag gets the environment variable `BERTH_COMMAND_FLAG` unless it declares
-/// its own.
+/// its own. A process builds the tree, and reads those variables, only once.
 pub fn full_command() -> clap::Command {
-    let command = with_environment(usage::with_aliases(Cli::command()), "BERTH");
-    help::with_groups(help::with_examples(command, "berth "))
+    static TREE: LazyLock<clap::Command> = LazyLock::new(|| {
+        let command = with_environment(usage::with_aliases(Cli::command()), "BERTH");
+        help::with_groups(help::with_examples(command, "berth "))
+    });
+    TREE.clone()
 }
 
 fn with_environment(mut command: clap::Command, prefix: &str) -> clap::Command {
