@@ -23,7 +23,7 @@ tls:
 # Allows plain connections, and gives callers without credentials full access.
 insecure: false
 
-# The role file (docs/access.md). It is used only with TLS. A change needs no restart.
+# The role file (docs/security.md). It is used only with TLS. A change needs no restart.
 access: |
   [[callers]]
   name = "admin"

@@ -315,7 +315,7 @@ fn empty_role_file_is_invalid_until_a_token_is_added() {
 #[test]
 fn documented_role_file_is_valid() {
     let blocks =
-        include_str!("../../../docs/access.md").split("```").filter_map(|block| block.strip_prefix("toml"));
+        include_str!("../../../docs/security.md").split("```").filter_map(|block| block.strip_prefix("toml"));
     let file = tempfile::NamedTempFile::new().unwrap();
     fs::write(&file, blocks.collect::<String>()).unwrap();
     // Without --fetch-keys, the command contacts no issuer.
