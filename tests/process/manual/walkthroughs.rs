@@ -69,7 +69,7 @@ stamp-2 Enabled
 
 #[test]
 fn fleet_page_prints_documented_output() {
-    check_page(&read_page("fleet.md"));
+    check_page(&fleet_steps());
 }
 
 #[test]
@@ -97,7 +97,7 @@ fn placement_page_prints_documented_output() {
 
 #[test]
 fn fleet_page_is_true_for_a_group() {
-    let page = read_page("fleet.md");
+    let page = fleet_steps();
     let quoted = |start: &str| page.split('`').find(|text| text.starts_with(start)).unwrap();
     let set_up =
         format!("echo '{}' >>deploy/emulated/fleet.toml\nmkdir rehearsal", quoted("enrollment_group"));
@@ -182,6 +182,11 @@ until berth emulator status | grep prod-1.azure-devices.net | grep -q connected=
 [ "$(berth device list --hub prod-1 --output jsonl | wc -l)" -eq 20 ]
 kill $SERVER $EMULATOR && wait
 "#;
+
+/// Returns the fleet page up to the end of its rehearsal. The later commands have placeholders.
+fn fleet_steps() -> String {
+    read_page("fleet.md").split_once("## Production checklist").unwrap().0.to_owned()
+}
 
 /// Returns the commands of the fleet page that start its rehearsal and load its devices.
 fn load_fleet() -> String {
