@@ -42,7 +42,7 @@ fn replacement_moves_only_the_devices_of_the_old_hub() {
 fn replacement_can_be_rolled_back() {
     let [add, point, start, _, _] = steps(REPLACE);
     let roll_back = inline_command("berth migrate rollback");
-    let uncordon = inline_command("berth hub uncordon");
+    let uncordon = inline_command("berth hub uncordon OLD");
     run_on_fleet(&format!(
         "{SPREAD_GROUP}
         {add}
