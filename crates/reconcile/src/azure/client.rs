@@ -23,7 +23,7 @@ use serde_json::Value;
 
 use super::api::{
     AzureApi, AzureApiFuture, EnrollmentRecord, MayWrite, RegistrationRecord, SkippedWrites, WriteMethod,
-    observe_identity, recorded_hub,
+    recorded_hub,
 };
 use super::enrollment_writer::{EnrollmentWriter, listed_hubs, parse_hubs};
 use super::errors::{AzureApiError, classify_error, classify_hub_error};
@@ -133,22 +133,6 @@ impl HttpAzureApi {
 }
 
 impl AzureApi for HttpAzureApi {
-    fn identity<'a>(
-        &'a self,
-        hub: &'a HubName,
-        device: &'a DeviceId,
-    ) -> AzureApiFuture<'a, ObservedIdentity> {
-        Box::pin(async move {
-            let azure_id = id::DeviceId::new(device.as_str())
-                .map_err(|e| AzureApiError::InvalidResponse(e.to_string()))?;
-            match self.hub(hub).await?.identity(&azure_id).await {
-                Ok(identity) => Ok(observe_identity(&identity)),
-                Err(error) if error.is_device_not_found() => Ok(ObservedIdentity::Missing),
-                Err(error) => Err(classify_hub_error(error)),
-            }
-        })
-    }
-
     fn has_hub_credential(&self, hub: &HubName) -> bool {
         let Ok(host) = id::HostName::new(hub.as_str()) else { return false };
         self.credentials.hub_entry(&self.hub_credentials.0.read().table, &host).is_ok()

@@ -7,7 +7,7 @@ use std::time::Duration;
 use berth_azure::hub::{self, MOVE_MARKER, Twin};
 use berth_azure::id::{self, HostName};
 use berth_azure::{Client, Credential, Endpoints, KeySource, System, Transport};
-use berth_core::reconcile::{ObservedIdentity, ObservedRegistration};
+use berth_core::reconcile::ObservedRegistration;
 use berth_core::{DeviceId, HubName, RegistrationId, Scope, Timestamp};
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
@@ -15,7 +15,7 @@ use serde_json::{Value, from_value, json};
 
 use super::case::{Case, Dps, Fault, HUBS, Hub, Identity, Record, SCOPES};
 use super::clock::ManualClock;
-use crate::azure::api::{AzureApi, AzureApiFuture, EnrollmentRecord, RegistrationRecord, observe_identity};
+use crate::azure::api::{AzureApi, AzureApiFuture, EnrollmentRecord, RegistrationRecord};
 use crate::azure::errors::AzureApiError;
 use crate::azure::listing::{Cursor, EnrollmentRow, Listing};
 use crate::outcome::HubRefusal;
@@ -212,17 +212,6 @@ impl AzureApi for ScriptedAzure {
                 state: None,
             });
             Ok(Listing { rows: Vec::from_iter(row), malformed: 0, next: None })
-        })
-    }
-
-    fn identity<'a>(
-        &'a self,
-        hub: &'a HubName,
-        device: &'a DeviceId,
-    ) -> AzureApiFuture<'a, ObservedIdentity> {
-        Box::pin(async move {
-            let identity = self.read_identity(hub, &id::DeviceId::new(device.as_str()).unwrap()).await?;
-            Ok(identity.as_ref().map_or(ObservedIdentity::Missing, observe_identity))
         })
     }
 
