@@ -35,7 +35,6 @@ async fn run_caller(
     meter: &mut Meter,
 ) -> Result<(), Error> {
     let stream = berth_io::connect::connect_once(endpoint.trim_start_matches("http://")).await?;
-    stream.set_nodelay(true)?;
     let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await?;
     let calls = async {
         meter.start();
