@@ -108,7 +108,9 @@ impl Migrator {
     pub fn blocked_reasons(&self, members: &[(DeviceId, Epoch)]) -> Vec<Option<Hindrance>> {
         let Some(moves) = self.moves() else { return vec![None; members.len()] };
         let reason = |(device, epoch): &(DeviceId, Epoch)| {
-            moves.reasons.get(device, *epoch, moves.nudges.failure(device, *epoch))
+            let of_nudge =
+                moves.disconnects.hook_wait(device).or_else(|| moves.nudges.failure(device, *epoch));
+            moves.reasons.get(device, *epoch, of_nudge)
         };
         members.iter().map(reason).collect()
     }

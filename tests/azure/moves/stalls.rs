@@ -1,9 +1,11 @@
 //! The status says whether a move is still moving, and why each member waits.
 
+use berth_azure::dps::{AllocationPolicy, CustomAllocation};
+use berth_azure::{IfMatch, Secret, Unknown};
 use serde_json::Value;
 
 use crate::bed::helpers::{A, B};
-use crate::bed::{AzureBed, ids};
+use crate::bed::{AzureBed, HOOK_SECRET, SCOPE, ids};
 
 const ID: &str = "unit-000001";
 
@@ -77,6 +79,30 @@ async fn stalled_rollback_is_marked_and_its_advice_lists_the_waiting_member() {
     let members = bed.berth(line).await;
     let rows = Vec::from_iter(members.lines().filter(|row| row.starts_with(" unit-")));
     assert!(rows.len() == 1 && rows[0].contains(ID), "{line}: {members}");
+    bed.stop().await;
+}
+
+#[tokio::test]
+async fn disconnect_that_waits_for_the_hook_says_so() {
+    let bed = AzureBed::with_individuals(2).await;
+    let id = ID.parse().unwrap();
+    let mut enrollment = bed.dps.enrollment(&id).await.unwrap();
+    enrollment.attestation = bed.dps.attestation(&id).await.unwrap();
+    enrollment.allocation_policy = Some(AllocationPolicy::Custom);
+    enrollment.iot_hubs = None;
+    let hook = bed.node.addresses().http;
+    enrollment.custom_allocation_definition = Some(CustomAllocation {
+        webhook_url: Secret::new(format!(
+            "http://{hook}/hooks/dps/allocate?scope={SCOPE}&code={HOOK_SECRET}"
+        )),
+        api_version: "2021-10-01".to_owned(),
+        unknown: Unknown::default(),
+    });
+    bed.dps.put_enrollment(&enrollment, &IfMatch::Any).await.unwrap();
+    bed.berth(&format!("migrate create {ID} --to {B} --automatic --disconnect 60s")).await;
+    bed.await_instructed(1).await;
+    let status = bed.berth("migrate status 1").await;
+    assert!(status.contains("allocation hook; if no device") && !status.contains("nudges it"), "{status}");
     bed.stop().await;
 }
 

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use berth_core::disconnect::{CALLS_PER_DISCONNECT, Disconnect, DisconnectStep, Side, StepResult, Trial};
-use berth_core::member_check::Hindrance;
+use berth_core::member_check::{CachedEnrollment, Hindrance, MoveState};
 use berth_core::{DeviceId, Hub, HubNo, Mapping, hindrances};
 use berth_reconcile::{
     BudgetKey, FailureCause, Gate, HubHealth, QueryError, QueryResult, RegistrationIds, Term, Verifier,
@@ -33,6 +33,12 @@ hindrances! {
     DISCONNECT_REFUSED = "the last disconnect failed: Azure refused a call";
     DISCONNECT_UNANSWERED = "the last disconnect failed: the hub or DPS did not answer; see the leader's log";
 }
+
+const AWAITS_HOOK: Hindrance = Hindrance::new(
+    "DEFERRED",
+    "it uses a webhook, so its disconnect waits until DPS has called this leader's allocation hook; if no device \
+     registers by itself, restart one that uses the hook",
+);
 
 #[derive(Debug, Default)]
 struct State {
@@ -80,6 +86,17 @@ impl Disconnects {
 
     pub fn is_running(&self, device: &DeviceId) -> bool {
         self.state.lock().running.contains_key(device)
+    }
+
+    /// Returns a reason if the device's disconnect waits for the first call of the hook in this term.
+    pub fn hook_wait(&self, device: &DeviceId) -> Option<Hindrance> {
+        let snapshot = self.term.directory.newest();
+        let mapping = snapshot.device(device).ok()??;
+        let from = MoveState::pending(snapshot.migrations(), &mapping)?.hub_to_leave()?;
+        let to = snapshot.migrations().disconnect_destination(&mapping, from)?;
+        let (enrollment, _) = self.term.cache.enrollment(device, mapping.epoch, to)?;
+        (enrollment == CachedEnrollment::Webhook && !self.term.has_hook(mapping.scope?))
+            .then_some(AWAITS_HOOK)
     }
 
     fn set_task(&self, device: &DeviceId, state: TaskState) {

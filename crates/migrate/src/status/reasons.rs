@@ -30,12 +30,12 @@ impl Reasons {
         self.by_device.lock().put(device.clone(), epoch, reason, REASON_TTL_MS, self.term.clock.now_ms());
     }
 
-    /// `failed_nudge` explains a member that has no other reason, or that only has not returned.
-    pub fn get(&self, device: &DeviceId, epoch: Epoch, failed_nudge: Option<Hindrance>) -> Option<Hindrance> {
+    /// `of_nudge` says why the nudge has failed or waits. It explains a member that has no other reason, or that only has not returned.
+    pub fn get(&self, device: &DeviceId, epoch: Epoch, of_nudge: Option<Hindrance>) -> Option<Hindrance> {
         match self.by_device.lock().get(device, epoch, self.term.clock.now_ms()) {
-            Some((reason, _)) if reason.kind == NOT_RETURNED => failed_nudge.or(Some(reason)),
+            Some((reason, _)) if reason.kind == NOT_RETURNED => of_nudge.or(Some(reason)),
             Some((reason, _)) => Some(reason),
-            None => failed_nudge,
+            None => of_nudge,
         }
     }
 
