@@ -169,7 +169,7 @@ impl HostClient {
         let place = CallTarget { operation: request.operation, host: self.host.clone() };
         let clock = &self.client.clock;
         let mut sent = 0;
-        let mut last_error = "no earlier attempt".to_owned();
+        let mut last_error = String::new();
         let mut renewed = false;
         // If an earlier attempt of a write took effect, it may be the cause of a later error.
         let mut may_have_run = false;

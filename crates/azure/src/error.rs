@@ -152,7 +152,11 @@ pub enum AzureError {
     },
     #[error("{place} returned more than {bytes_max} bytes; for a query, use smaller pages")]
     TooLong { place: CallTarget, bytes_max: usize },
-    #[error("{place} timed out after {within:?} ({attempts} requests sent): {last}")]
+    #[error(
+        "{place} timed out after {within:?} ({} sent){}{last}",
+        berth_core::counted(u64::from(*attempts), "request"),
+        if last.is_empty() { "" } else { ": " }
+    )]
     Deadline {
         place: CallTarget,
         /// The call's timeout.
@@ -161,7 +165,7 @@ pub enum AzureError {
         /// The last request was in flight at the deadline and may have been executed.
         in_flight: bool,
         perhaps_served: bool,
-        /// The result of the previous attempt.
+        /// The result of the previous attempt, or empty if there was none.
         last: String,
     },
     /// Connecting failed, so the request was not sent.

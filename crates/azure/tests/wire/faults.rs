@@ -143,6 +143,7 @@ async fn stalled_server_hits_attempt_timeout_then_deadline() {
     match &error {
         AzureError::Deadline { attempts: 2, in_flight: true, last, .. } => {
             assert!(last.contains("no response within 30 s"), "{last}");
+            assert!(error.to_string().ends_with(&format!("(2 requests sent): {last}")), "{error}");
         }
         other => panic!("{other:?}"),
     }
@@ -158,6 +159,7 @@ async fn short_deadline_cancels_request_in_flight() {
     bed.clock.advance(Duration::from_secs(2));
     let error = call.await.unwrap().unwrap_err();
     assert!(matches!(error, AzureError::Deadline { attempts: 1, in_flight: true, .. }), "{error:?}");
+    assert!(error.to_string().ends_with("timed out after 2s (1 request sent)"), "{error}");
     assert!(error.is_retryable() && error.outcome_unknown());
 }
 
