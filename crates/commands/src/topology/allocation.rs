@@ -60,13 +60,16 @@ async fn commands(
         }
         let mut links =
             client.with_deadline(LINKS_TIMEOUT).links(request.clone()).await.unwrap_or_default().names;
-        if links.is_empty() {
+        // The leader may be unable to read the links, and DPS lists none of a Device Registry namespace.
+        let listed = Vec::from_iter(links.iter().flat_map(|link| HubName::parse(link)));
+        let mut unlisted = Vec::from_iter(request.hubs.iter().flat_map(|hub| HubName::parse(hub)));
+        unlisted.retain(|hub| !listed.iter().any(|link| link.same_hub(hub)));
+        if !unlisted.is_empty() {
             commands.push(format!(
                 "# If DPS spells a link differently, this lists its names: {}",
                 az::list_links(dps)
             ));
-            let hubs = request.hubs.iter().flat_map(|hub| HubName::parse(hub));
-            links = hubs.map(|hub| hub.for_devices().to_string()).collect();
+            links.extend(unlisted.iter().map(|hub| hub.for_devices().to_string()));
         }
         commands.extend(links.iter().map(|link| az::set_allocation(dps, link, is_open)));
     }

@@ -110,6 +110,10 @@ async fn restoring_command_keeps_the_hubs_of_a_namespace() {
     let plan = bed.berth(&format!("migrate plan --from {A} --to {B}")).await;
     assert!(plan.contains(&format!("--iot-hubs {A} {B} --allocation-policy hashed")), "{plan}");
     assert!(plan.contains("links of DPS's namespace"), "{plan}");
+    let advice = bed.berth("stamp cordon s").await;
+    for hub in [A, B] {
+        assert_eq!(advice.matches(&format!("--linked-hub {hub} ")).count(), 1, "{advice}");
+    }
     bed.stop().await;
 }
 
