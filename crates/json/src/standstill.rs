@@ -11,6 +11,9 @@ use crate::migration::{is_cut_over, is_running, number, wave_members};
 use crate::next_steps::{Step, awaited_command, pending_members, should_follow, steps};
 use crate::waiting::pending_phases;
 
+/// The leader that starts a migration begins to watch it within this time.
+const WATCH_DELAY_MAX_S: i64 = 10;
+
 /// A running migration that may not end without an operator. It has no estimate of its time left.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, JsonSchema)]
 pub struct Standstill {
@@ -161,13 +164,26 @@ pub fn quiet_seconds(observed: &v1::GetObservationsResponse) -> Option<u64> {
 }
 
 /// Returns `None` unless the leader watches the migration.
-pub fn describe_last_arrival(observed: &v1::GetObservationsResponse) -> Option<String> {
+pub fn describe_last_arrival(
+    migration: &v1::Migration,
+    observed: &v1::GetObservationsResponse,
+) -> Option<String> {
     let age = format_duration(quiet_seconds(observed)?.saturating_mul(1_000));
     Some(match observed.last_arrival {
         Some(_) => format!("{age} ago"),
+        None if is_watched_from_start(migration, observed) => format!("none in {age}"),
         None => {
             let since = observed.watched_since.map(|since| prost_types::Timestamp { nanos: 0, ..since });
             format!("none in {age}; this leader has watched since {}", time(since)?)
         }
     })
+}
+
+/// Returns false if the leader has changed since the start of the migration, or of its rollback.
+fn is_watched_from_start(migration: &v1::Migration, observed: &v1::GetObservationsResponse) -> bool {
+    let first = |phase| migration.history.iter().find(|change| change.phase() == phase);
+    let start = first(Phase::RollingBack).or_else(|| first(Phase::Moving)).and_then(|change| change.time);
+    start
+        .zip(observed.watched_since)
+        .is_some_and(|(start, since)| since.seconds.saturating_sub(start.seconds) <= WATCH_DELAY_MAX_S)
 }

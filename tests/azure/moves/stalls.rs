@@ -45,7 +45,8 @@ async fn move_stalls_five_minutes_after_its_last_arrival_and_then_recovers() {
     let devices = Vec::from_iter(ids("unit-", 3));
     bed.berth(&format!("migrate create --from {A} --to {B} --automatic")).await;
     bed.await_instructed(3).await;
-    assert!(bed.berth("migrate status 1").await.contains("this leader has watched since"));
+    let status = bed.berth("migrate status 1").await;
+    assert!(status.contains("none in ") && !status.contains("this leader has watched"), "{status}");
     bed.arrive_as(&devices[0], 1).await;
     bed.pass_minutes(4, 20).await;
     assert_eq!(bed.standstill().await, Value::Null);
@@ -61,6 +62,9 @@ async fn move_stalls_five_minutes_after_its_last_arrival_and_then_recovers() {
     bed.arrive_as(&devices[1], 2).await;
     assert_eq!(bed.standstill().await, Value::Null);
     bed.assert_lists_mark_a_stall(false).await;
+    let bed = bed.restart().await;
+    bed.within(1, async || bed.berth("migrate status 1").await.contains("this leader has watched since"))
+        .await;
     bed.stop().await;
 }
 

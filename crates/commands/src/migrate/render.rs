@@ -80,7 +80,7 @@ pub(super) fn print_status(
     fields.insert(0, ("blocked", blocked_by));
     fields.push(("retired", describe_retired(migration, observed)));
     fields.push(("connected", describe_canaries(observed)));
-    fields.push(("last arrival", describe_last_arrival(observed)));
+    fields.push(("last arrival", describe_last_arrival(migration, observed)));
     // The next steps are the choices of a migration that waits for one command.
     let standstill =
         if operator.is_none() { Standstill::of(migration, observed, blocker.is_some()) } else { None };

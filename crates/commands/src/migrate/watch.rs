@@ -320,7 +320,7 @@ impl WatchView {
         observed: &v1::GetObservationsResponse,
         screen: &mut Screen,
     ) {
-        self.last_arrival = describe_last_arrival(observed);
+        self.last_arrival = describe_last_arrival(migration, observed);
         self.standstill = Standstill::of(migration, observed, self.blocker.is_some());
         let Some(standstill) = self.standstill.clone() else { return self.named_choices.clear() };
         if quiet_seconds(observed) >= Some(QUIET_SECONDS)
