@@ -1,4 +1,4 @@
-//! What the status, the diagnoses and the advice say about hubs and devices.
+//! The status, the diagnoses and the advice for hubs and devices.
 
 mod advice;
 mod blind;

@@ -1,4 +1,4 @@
-//! What apps get from the clients, the agent and the gateway.
+//! Calls of apps through the clients, the agent and the gateway.
 
 pub mod agent;
 mod dps_fallback;

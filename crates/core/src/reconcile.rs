@@ -225,7 +225,7 @@ pub enum NoHubReason {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum DriftClass {
-    /// DPS and the directory agree on the hub, but the hub has no such identity.
+    /// The mapped hub has no such identity, and DPS names no other hub.
     Missing,
     /// DPS reports another hub and takes precedence, but the directory may not or cannot adopt it.
     WrongHub,

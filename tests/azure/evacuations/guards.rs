@@ -1,4 +1,4 @@
-//! What an evacuation holds back, frees and warns of. The fleet model checks its invariants at each step.
+//! The guards and warnings of an evacuation. The fleet model checks its invariants at each step.
 
 use berth_emulator::Command;
 use serde_json::json;

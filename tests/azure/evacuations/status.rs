@@ -1,4 +1,4 @@
-//! What the commands say about an evacuation and its members.
+//! The status of an evacuation and of its members.
 
 use berth_emulator::Command;
 use berth_tests::process::eventually;

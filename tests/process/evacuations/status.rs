@@ -1,4 +1,4 @@
-//! What the commands say about an evacuation.
+//! The output of the commands during an evacuation.
 
 use berth_emulator::Command;
 use berth_proto::v1;
