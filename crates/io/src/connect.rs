@@ -51,9 +51,8 @@ pub struct Names {
 
 #[derive(Clone, Default)]
 struct Record {
+    /// The address that has accepted a connection since this answer comes first.
     answer: Vec<SocketAddr>,
-    /// The address that last accepted a connection.
-    accepted: Option<SocketAddr>,
     /// The start of the lookup in progress.
     asked_at: Option<Instant>,
     warned_at: Option<Instant>,
@@ -116,13 +115,14 @@ impl Names {
         Self { look_up, patience, warn, lookups, records: Mutex::new(BTreeMap::new()) }
     }
 
-    /// Connects to `name`, a `HOST:PORT`. The address that last accepted starts first. The caller sets the timeout.
+    /// Connects to `name`, a `HOST:PORT`. The caller sets the timeout.
+    ///
+    /// A new answer sets the order of the addresses, because one that accepts connections may serve none.
     pub async fn connect(&'static self, name: &str) -> Result<Connection, ConnectError> {
-        let open = |mut addresses: Vec<SocketAddr>| async move {
-            let accepted = self.with_record(name, |record| record.accepted);
-            addresses.sort_by_key(|address| Some(*address) != accepted);
+        let open = |addresses: Vec<SocketAddr>| async move {
             let stream = TcpStream::connect(&addresses).await?;
-            self.with_record(name, |record| record.accepted = stream.peer_addr().ok());
+            let accepted = stream.peer_addr().ok();
+            self.with_record(name, |record| record.answer.sort_by_key(|address| Some(*address) != accepted));
             Ok(stream)
         };
         self.connect_with(name, open).await
@@ -162,6 +162,14 @@ impl Names {
             Some(answer) = lookup.map(|answer| answer.ok().filter(has_news)) => finish(open(answer).await, None),
             opened = open(known.answer.clone()) => finish(opened, Some((self, name.to_owned()))),
         }
+    }
+
+    /// Fails if only a previous answer would let a dial to `name` succeed.
+    pub async fn check_dns(&'static self, name: &str) -> io::Result<()> {
+        if !self.with_record(name, |record| record.answer.is_empty()) {
+            self.resolve(name).await?;
+        }
+        Ok(())
     }
 
     /// The lookup records its answer even if the caller has stopped waiting.

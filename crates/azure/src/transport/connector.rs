@@ -203,6 +203,11 @@ impl ConnectorState {
         port: u16,
         tls: &TlsConnector,
     ) -> io::Result<Box<dyn ByteStream>> {
+        if self.endpoints.requires_dns {
+            let name = format!("{name}:{port}");
+            let unresolved = |error| io::Error::other(format!("{DNS_PREFIX}{name}: {error}"));
+            NAMES.check_dns(&name).await.map_err(unresolved)?;
+        }
         let socket = match self.endpoints.scheme(host) {
             HttpScheme::Tls if !self.endpoints.skips_proxy => super::proxy::connect(name, port).await?,
             _ => connect_tcp(name, port).await?,

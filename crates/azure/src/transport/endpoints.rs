@@ -55,6 +55,7 @@ pub struct Endpoints {
     authorities: Vec<CertificateDer<'static>>,
     /// Ignores `HTTPS_PROXY`.
     pub(crate) skips_proxy: bool,
+    pub(super) requires_dns: bool,
 }
 
 pub(super) fn is_loopback(name: &str) -> bool {
@@ -94,6 +95,11 @@ impl Endpoints {
     pub fn plain_at(mut self, host: HostName, address: HostName) -> Self {
         self.by_host.insert(host, AddressOverride { address, scheme: HttpScheme::Plain });
         self
+    }
+
+    /// Fails a connection while DNS fails, although the host's last addresses may still work.
+    pub fn requiring_dns(self) -> Self {
+        Self { requires_dns: true, ..self }
     }
 
     /// Trusts the certificate authorities in `pem` in addition to the public ones.

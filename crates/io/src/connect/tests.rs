@@ -69,6 +69,20 @@ async fn silent_name_leads_to_the_address_that_accepted() {
 }
 
 #[tokio::test]
+async fn order_of_an_answer_outranks_the_address_that_accepted() {
+    let name = "hung:1";
+    let (_hung, hung) = listen().await;
+    let (listener, address) = listen().await;
+    publish(name, &[hung]);
+    NAMES.connect(name).await.unwrap();
+
+    publish(name, &[address, hung]);
+    // The dial's own lookup can be late on a busy machine.
+    NAMES.resolve(name).await.unwrap();
+    connect(name, &listener).await;
+}
+
+#[tokio::test]
 async fn unknown_name_fails_with_the_resolvers_error() {
     publish("unknown:1", &[]);
     let error = io::Error::from(NAMES.connect("unknown:1").await.err().unwrap());

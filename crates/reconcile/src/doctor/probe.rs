@@ -65,7 +65,7 @@ impl Prober {
             Ok(credential) => credential,
             Err(error) => return Ok(single(access.unusable_credential(&error))),
         };
-        let (client, transport) = self.client()?;
+        let (client, transport) = new_client(self.endpoints.clone().requiring_dns())?;
         let DpsRights { probes, enrollment_hubs, lacks_delete } =
             test_dps_rights(client, host.clone(), credential).await?;
         let mut result = finish(&access, probes, &transport);
@@ -104,7 +104,7 @@ impl Prober {
             Ok(credential) => credential,
             Err(error) => return Ok(single(access.unusable_credential(&error))),
         };
-        let (client, transport) = self.client()?;
+        let (client, transport) = new_client(self.endpoints.clone().requiring_dns())?;
         let (probes, called) = test_hub_rights(client, entry.host.clone(), credential).await?;
         let mut result = finish(&Access { host: called.name(), ..access }, probes, &transport);
         if entry.is_default && matches!(reference, CredentialRef::Stored(_)) {
@@ -155,7 +155,8 @@ impl Prober {
         &self,
         reference: &CredentialRef,
     ) -> Result<(resources::Service, Arc<Transport>), SetupError> {
-        let ((client, transport), host) = (self.client()?, HostName::new(self.config.cloud.arm_host())?);
+        let (client, transport) = new_client(self.endpoints.clone())?;
+        let host = HostName::new(self.config.cloud.arm_host())?;
         Ok((resources::Service::new(client, host, self.credentials.resource_manager(reference)), transport))
     }
 
@@ -204,13 +205,13 @@ impl Prober {
         });
         credentials.chain(quotas).collect()
     }
+}
 
-    /// Each probe gets its own connection pool, so it always tests DNS and TLS and leaves no connection open.
-    fn client(&self) -> Result<(Client, Arc<Transport>), EndpointError> {
-        let transport = Transport::new(self.endpoints.clone())?;
-        let client = Client::new(Arc::clone(&transport), Arc::new(System::new()));
-        Ok((client.within(CALL_TIMEOUT).attempts(1), transport))
-    }
+/// Each probe gets its own connection pool, so it always tests a new connection and leaves none open.
+fn new_client(endpoints: Endpoints) -> Result<(Client, Arc<Transport>), EndpointError> {
+    let transport = Transport::new(endpoints)?;
+    let client = Client::new(Arc::clone(&transport), Arc::new(System::new()));
+    Ok((client.within(CALL_TIMEOUT).attempts(1), transport))
 }
 
 fn finish(access: &Access<'_>, probes: Probes, transport: &Transport) -> ProbeResult {

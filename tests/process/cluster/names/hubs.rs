@@ -129,6 +129,26 @@ async fn gateway_opens_a_connection_to_a_hub_while_dns_is_silent() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn doctor_reports_a_name_that_no_longer_resolves() {
+    let Some(namespace) = Namespace::enter(|| ()) else { return };
+    namespace.publish(&["127.0.1.1 azure.test".to_owned()]);
+    let azure = Azure::start(&HUBS.map(str::to_owned), 1).await;
+    let address = azure.running().http_address().unwrap();
+    forward("127.0.1.1:8000", address).await;
+    let extra_config = azure.node_config().replace(&address.to_string(), "azure.test:8000");
+    let cluster =
+        Cluster::start(binary(), 1, ClusterOptions { extra_config, ..ClusterOptions::production() });
+    cluster.wait_all_ready().await;
+    populate(&cluster, &azure, 1).await;
+    let healthy = cluster.cli(0).run("doctor");
+    assert!(!healthy.out.contains("[DNS]"), "{healthy:?}");
+
+    namespace.publish(&[]);
+    let broken = cluster.cli(0).run("doctor");
+    assert!(broken.code == Some(1) && broken.out.contains("[DNS]"), "{broken:?}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn call_to_a_silent_hub_did_not_run() {
     let Some(namespace) = Namespace::enter(|| ()) else { return };
     namespace.publish(&[format!("{SILENT_V4} hub.test")]);
