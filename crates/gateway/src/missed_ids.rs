@@ -41,9 +41,9 @@ impl MissedIds {
         search: impl Future<Output = Found>,
     ) -> Found {
         let arrived = Instant::now();
-        let timed_out = |_| {
+        let timed_out = || {
             let message = format!(
-                "no hub had device `{device}` a moment ago, and the next search did not start in time; the call did \
+                "no hub had device `{device}` a moment ago, and the next search did not end in time; the call did \
                  not run; retry, or raise its timeout"
             );
             GatewayError::new(HubErrorCode::ServiceUnavailable, message).with_retry_after(PAUSE)
@@ -51,12 +51,12 @@ impl MissedIds {
         let last_miss = self.0.lock().get(device).cloned();
         let mut turn = None;
         if let Some(last_miss) = &last_miss {
-            let last = timeout_at(deadline, last_miss.lock()).await.map_err(timed_out)?;
+            let last = timeout_at(deadline, last_miss.lock()).await.map_err(|_| timed_out())?;
             if let Some(miss) = *last {
                 if miss.started >= arrived {
                     return Ok(Vec::new());
                 }
-                timeout_at(deadline, sleep_until(miss.ended + PAUSE)).await.map_err(timed_out)?;
+                timeout_at(deadline, sleep_until(miss.ended + PAUSE)).await.map_err(|_| timed_out())?;
                 turn = Some(last);
             }
         }
@@ -69,6 +69,10 @@ impl MissedIds {
         match miss {
             Some(miss) => self.remember(device, miss),
             None => self.forget(device),
+        }
+        // The pause has used the call's time, so a hub that has not answered may be healthy.
+        if turn.is_some() && found.is_err() && Instant::now() >= deadline && deadline < started + PAUSE {
+            return Err(timed_out());
         }
         found
     }
@@ -140,6 +144,18 @@ mod tests {
         assert_eq!(short.unwrap_err().code, HubErrorCode::ServiceUnavailable);
         assert_eq!((long, other), (Ok(Vec::new()), Ok(Vec::new())));
         assert_eq!(searches.into_inner(), 1);
+    }
+
+    #[tokio::test]
+    async fn search_that_the_pause_has_left_no_time_blames_no_hub() {
+        let ids = after_a_miss().await;
+        let deadline = Instant::now() + PAUSE + Duration::from_millis(10);
+        let search = async {
+            sleep_until(deadline).await;
+            Err(GatewayError::new(HubErrorCode::ServiceUnavailable, "the hub timed out".to_owned()))
+        };
+        let error = ids.search("d", deadline, search).await.unwrap_err();
+        assert!(error.message.contains("a moment ago"), "{error:?}");
     }
 
     #[tokio::test]
