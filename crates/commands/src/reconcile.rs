@@ -99,9 +99,12 @@ const DEVICE_COLUMNS: [Column<Reconciled>; 7] = [
     Column::new("STATUS", |result| cell(&result.mapping.as_ref()?.status)),
     Column::new("EPOCH", |result| cell(&result.mapping.as_ref()?.epoch)),
     Column::new("DRIFT", |result| {
-        let describe = |drift: &Drift| match azure_hub(drift).filter(|_| drift.second_identity) {
-            Some(hub) => format!("{} ({hub})", drift.class.as_str()),
-            None => drift.class.as_str().to_owned(),
+        let is_pending = |drift: &Drift| drift.class.number() == v1::DriftClass::Pending as i32;
+        let describe = |drift: &Drift| match azure_hub(drift) {
+            Some(hub) if drift.second_identity || is_pending(drift) => {
+                format!("{} ({hub})", drift.class.as_str())
+            }
+            _ => drift.class.as_str().to_owned(),
         };
         cell(&Vec::from_iter(result.drift.iter().chain(&result.others).map(describe)))
     }),

@@ -48,6 +48,9 @@ async fn connected_identity_is_no_duplicate() {
     bed.connect(ID, B).await;
     assert_eq!(drift_after_sweep(&bed).await, [DriftClass::Pending]);
 
+    let (_, refusal) = bed.try_berth(&format!("reconcile resolve {ID} --adopt")).await;
+    assert!(refusal.contains("delete its outdated record in DPS first"), "{refusal}");
+
     // This is the manual's remedy.
     bed.delete_record(ID).await;
     bed.pass_minutes(1, 30).await;
@@ -69,5 +72,37 @@ async fn check_of_a_device_keeps_its_connected_identity_listed() {
         bed.hint(ID).await;
         assert_eq!(bed.drifted_ids().await, [ID]);
     }
+    let (_, output) = bed.try_berth(&format!("reconcile device {ID}")).await;
+    assert!(output.contains(&format!("PENDING ({B})")), "{output}");
+    bed.stop().await;
+}
+
+#[tokio::test]
+async fn connected_identity_cannot_be_enforced() {
+    let bed = AzureBed::with_individuals(1).await;
+    bed.create_identities(&[ID.to_owned()], B).await;
+    bed.connect(ID, B).await;
+    bed.finish_sweep().await;
+
+    let drifts = bed.client.list_drift(v1::ListDriftRequest::default()).await.unwrap().drifts;
+    assert_eq!(Vec::from_iter(drifts[0].resolutions()), [v1::DriftResolution::Dismiss]);
+    let (code, output) = bed.try_berth(&format!("reconcile resolve {ID} --enforce")).await;
+    assert!(code != 0 && output.contains("nothing to rewrite"), "{output}");
+    bed.stop().await;
+}
+
+#[tokio::test]
+async fn revocation_makes_a_connected_identity_a_duplicate_without_a_read() {
+    let bed = AzureBed::with_individuals(1).await;
+    bed.create_identities(&[ID.to_owned()], B).await;
+    bed.connect(ID, B).await;
+    assert_eq!(drift_after_sweep(&bed).await, [DriftClass::Pending]);
+
+    bed.set_outage(B, true).await;
+    bed.set_identities(&[ID.to_owned()], DeviceStatus::Disabled).await;
+    bed.pass_minutes(1, 30).await;
+    bed.hint(ID).await;
+    let (_, output) = bed.try_berth("reconcile drift").await;
+    assert!(output.contains("DUPLICATE") && output.contains("still admit it"), "{output}");
     bed.stop().await;
 }

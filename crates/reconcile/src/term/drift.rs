@@ -181,5 +181,12 @@ fn refresh_entry(list: &mut DriftList, snapshot: &Snapshot, key: &DriftKey) -> O
         (entry.mapped, entry.drift.ours) =
             (Some((mapping.hub, mapping.status)), directory_side(snapshot, mapping));
     }
+    // A revoked device must use no identity. The warning must not wait for another read of that hub.
+    if holds && entry.is_connected && mapping.status == Status::Disabled {
+        let DriftEntry { mut drift, mapped, scope, checked_ms, .. } = entry.clone();
+        drift.class = DriftClass::Duplicate;
+        drift.theirs.status.get_or_insert(Status::Assigned);
+        list.insert(&key.0, key.1, (&drift, mapped), scope, checked_ms);
+    }
     Some(holds)
 }

@@ -97,11 +97,14 @@ impl Api {
             return Err(unresolved(device, problem));
         };
         let Some(mut assign) = adopt(device, &mapping, &entry.drift) else {
-            let problem = format!(
-                "Azure reports {}, which cannot be adopted; assign or remove the device, or dismiss the \
-                 drift",
-                describe_azure_side(&entry.drift)
-            );
+            let advice = match aspect {
+                DriftAspect::StrayIdentity(_) => {
+                    "if the device uses that identity, delete its outdated record in DPS first"
+                }
+                _ => "assign or remove the device, or dismiss the drift",
+            };
+            let found = describe_azure_side(&entry.drift);
+            let problem = format!("Azure reports {found}, which cannot be adopted; {advice}");
             return Err(unresolved(device, problem));
         };
         if !write.validate_only() {
@@ -220,10 +223,10 @@ impl Api {
                 "its newest registration is in another scope; adopt that registration, or delete it in DPS",
             ));
         }
-        drifts.sort_by_key(|(_, entry)| !entry.drift.is_enforceable());
+        drifts.sort_by_key(|(_, entry)| !entry.is_enforceable());
         let (aspect, entry) = drifts.first().ok_or_else(|| self.no_drift(device))?;
         let mapping = find_mapping(&fresh.snapshot, device)?;
-        let (Some(mapping), true) = (mapping, entry.drift.is_enforceable()) else {
+        let (Some(mapping), true) = (mapping, entry.is_enforceable()) else {
             let problem =
                 "DPS does not assign a different hub than the directory, so there is nothing to rewrite";
             return Err(unresolved(device, problem));

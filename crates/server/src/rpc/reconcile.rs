@@ -415,7 +415,7 @@ pub(super) fn drift_record(
     {
         record.resolutions.insert(0, DriftResolution::Adopt as i32);
     }
-    if !entry.scope.and_then(|no| topology.scope(no)).is_some_and(Scope::has_dps) {
+    if !entry.is_enforceable() || !entry.scope.and_then(|no| topology.scope(no)).is_some_and(Scope::has_dps) {
         record.resolutions.retain(|how| *how != DriftResolution::Enforce as i32);
     }
     v1::DriftRecord {

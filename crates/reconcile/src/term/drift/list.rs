@@ -55,6 +55,13 @@ pub struct DriftEntry {
     pub checked_ms: u64,
 }
 
+impl DriftEntry {
+    /// Returns true if updating the enrollment can resolve the entry.
+    pub fn is_enforceable(&self) -> bool {
+        self.drift.is_enforceable() && !self.is_connected
+    }
+}
+
 #[derive(Debug, Default)]
 pub struct DriftList {
     by_device: BTreeMap<DriftKey, (u64, DriftEntry)>,
