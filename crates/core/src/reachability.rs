@@ -176,6 +176,13 @@ impl Facts {
                 format!("the device was revoked, and {hub} has no identity for it"),
                 format!("if it is decommissioned, run `berth device remove {}`", self.operand),
             ),
+            Some(ConnectionCheck::Missing) => Diagnosis::new(
+                "DISABLED",
+                format!(
+                    "the device was revoked, and a move has mapped it to {hub}, which has no identity for it"
+                ),
+                "disable its identity at every other hub that has one",
+            ),
             Some(ConnectionCheck::Connected | ConnectionCheck::Disconnected) => Diagnosis::new(
                 "DISABLED",
                 format!("its mapping is disabled, but {hub} has an enabled identity for it"),

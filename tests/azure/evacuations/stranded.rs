@@ -1,7 +1,7 @@
 //! After an evacuation has ended, the devices that are left at the lost hub are not gone.
 
 use berth_azure::Missing;
-use berth_azure::hub::MethodCall;
+use berth_azure::hub::{DeviceStatus, MethodCall};
 use berth_gateway::{Config, Gateway};
 use berth_proto::v1::MigrationPhase;
 
@@ -10,6 +10,7 @@ use crate::bed::helpers::{A, B};
 use crate::bed::{AzureBed, HUBS, SCOPE, device, realistic_emulator};
 use crate::{KEY, gateway};
 
+const THIRD: &str = HUBS[2];
 const SLEEPER: &str = "group-sleeper";
 const FIXED: &str = "fixed";
 /// It uses DPS, but was imported without a scope after the last sweep.
@@ -30,13 +31,18 @@ async fn with_fleet() -> AzureBed {
     bed
 }
 
-async fn after_evacuation() -> AzureBed {
+async fn during_evacuation() -> AzureBed {
     let bed = with_fleet().await;
     bed.set_outage(A, true).await;
     bed.berth(&format!("hub offline {A}")).await;
     bed.berth(&format!("evacuate {A} --to {B} --source-lost --reason outage")).await;
     bed.point_at(B).await;
     bed.within(10, async || bed.dps.registration(&SLEEPER.parse().unwrap()).await.is_err()).await;
+    bed
+}
+
+async fn after_evacuation() -> AzureBed {
+    let bed = during_evacuation().await;
     bed.berth("migrate complete 1 --stragglers 3").await;
     bed.reach(MigrationPhase::Completed).await;
     bed
@@ -67,6 +73,41 @@ async fn answers_stay_temporary_after_checks_and_restarts() {
     let bed = bed.crash().await;
     assert_eq!(answers(&bed).await, [Answer::Temporary; 3]);
     assert!(bed.are_at(&DEVICES.map(str::to_owned), Some(B)));
+    bed.stop().await;
+}
+
+async fn add_leftover(bed: &AzureBed) {
+    bed.berth(&format!("scope update {SCOPE} --linked-hub {A} --linked-hub {B} --linked-hub {THIRD}")).await;
+    bed.create_identities(&[SLEEPER.to_owned()], THIRD).await;
+}
+
+async fn assert_ignores_a_leftover(bed: AzureBed) {
+    add_leftover(&bed).await;
+    assert_eq!(answers(&bed).await[0], Answer::Temporary);
+    bed.finish_sweep().await;
+    bed.hint(SLEEPER).await;
+    assert!(bed.are_at(&[SLEEPER.to_owned()], Some(B)));
+    bed.stop().await;
+}
+
+#[tokio::test]
+async fn member_is_not_mapped_to_a_leftover() {
+    assert_ignores_a_leftover(during_evacuation().await).await;
+}
+
+#[tokio::test]
+async fn straggler_is_not_mapped_to_a_leftover() {
+    assert_ignores_a_leftover(after_evacuation().await).await;
+}
+
+#[tokio::test]
+async fn straggler_is_followed_to_an_identity_that_it_uses() {
+    let bed = after_evacuation().await;
+    add_leftover(&bed).await;
+    bed.connect(SLEEPER, THIRD).await;
+    bed.pass_minutes(2, 60).await;
+    bed.hint(SLEEPER).await;
+    assert!(bed.are_at(&[SLEEPER.to_owned()], Some(THIRD)));
     bed.stop().await;
 }
 
@@ -104,6 +145,22 @@ async fn offline_standby_leaves_a_deletion_final() {
     bed.berth(&format!("evacuate {A} --to {B} --reason test")).await;
     bed.reach(MigrationPhase::Completed).await;
     assert_eq!(bed.invoke_within(FIXED, 30).await.answer(), Answer::NotFound);
+    bed.stop().await;
+}
+
+#[tokio::test]
+async fn diagnosis_of_a_revoked_device_invents_no_identity() {
+    let bed = AzureBed::with_individuals(1).await;
+    let id = "unit-000000";
+    bed.set_identities(&[id.to_owned()], DeviceStatus::Disabled).await;
+    bed.hint(id).await;
+    bed.set_outage(A, true).await;
+    bed.berth(&format!("hub offline {A}")).await;
+    bed.berth(&format!("evacuate {A} --to {B} --source-lost --reason outage")).await;
+    bed.within(10, async || bed.mapping(id).await.hub == B).await;
+
+    let (_, output) = bed.try_berth(&format!("reconcile device {id}")).await;
+    assert!(output.contains(&format!("{B}, which has no identity for it")), "{output}");
     bed.stop().await;
 }
 

@@ -95,6 +95,14 @@ pub fn stranded_by(snapshot: &Snapshot, mapping: &Mapping) -> Option<MigrationNo
     cut_over.map(|migration| migration.head.no)
 }
 
+/// Returns true if an open or completed cut-over may have left the device at a hub that is now offline.
+pub fn may_be_at_offline_source(snapshot: &Snapshot, mapping: &Mapping) -> bool {
+    let Some(member) = mapping.member else { return stranded_by(snapshot, mapping).is_some() };
+    let topology = snapshot.topology();
+    let is_on_its_way = mapping.is_switched() && mapping.hub == Some(member.target) && !member.is_settled;
+    is_on_its_way && topology.hub(member.source).is_some_and(|hub| topology.is_offline(hub))
+}
+
 /// Returns true if the device is not at its mapped hub yet, and its migration keeps checking it.
 pub fn is_in_transit(snapshot: &Snapshot, mapping: &Mapping) -> bool {
     let state = MoveState::pending(snapshot.migrations(), mapping);

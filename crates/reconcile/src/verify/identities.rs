@@ -11,7 +11,7 @@ use super::hub_search::unread_hub;
 use super::priority::priority_of;
 use crate::azure::gate::Priority;
 use crate::ids::DeviceQuery;
-use crate::node::directory::{feature_level, is_awaited_at, move_kind};
+use crate::node::directory::{feature_level, is_awaited_at, may_be_at_offline_source, move_kind};
 use crate::outcome::{Proof, QueryError, QueryResult};
 use crate::term::drift::list::DriftAspect;
 
@@ -130,11 +130,24 @@ impl Verifier {
                     identity = ObservedIdentity::Missing;
                 }
             }
+            if identity.status().is_some() && self.is_leftover(topology, hub, &case).await {
+                identity = ObservedIdentity::Missing;
+            }
             if identity.status().is_some() {
                 self.term.absences.forget_proof(case.device);
             }
             identities.insert(no, identity);
         }
+    }
+
+    /// Returns true if the device may still be at an offline source, and does not use its identity at a third hub.
+    async fn is_leftover(&self, topology: &Topology, hub: &Hub, case: &JudgeInput<'_>) -> bool {
+        let Some(mapping) = case.mapping else { return false };
+        mapping.hub != Some(hub.no)
+            && !topology.is_offline(hub)
+            && case.registration.is_absent()
+            && may_be_at_offline_source(&self.term.directory.newest(), mapping)
+            && !self.term.azure.is_connected(hub, case.device).await
     }
 
     async fn read_identity(
