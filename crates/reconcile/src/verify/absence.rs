@@ -1,5 +1,6 @@
 //! Collects the readings of a check that has missed its device, and lets [`conclude`] decide what the app is told.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use berth_core::member_check::MoveState;
@@ -7,7 +8,7 @@ use berth_core::reconcile::{
     ASSIGNING_TTL_MS, Conclusion, DPS_LAG_MS, DpsReading, DriftClass, HubReading, Identities, Movement,
     NoHubReason, ObservedIdentity, ObservedRegistration, Presence, Readings, VerifyTrigger, conclude,
 };
-use berth_core::{DeviceId, Epoch, EvidenceSource, HubName, Mapping, Timestamp};
+use berth_core::{DeviceId, Epoch, EvidenceSource, HubName, HubNo, Mapping, Timestamp};
 use berth_proto::follow::MOVE_GRACE_PERIOD;
 
 use super::Verifier;
@@ -34,8 +35,8 @@ pub(super) struct Check {
     failure: Option<String>,
     failure_ttl: Duration,
     other_hub: Option<HubName>,
-    /// Another scope was down, and may have the device.
-    pub(super) has_silent_scope: bool,
+    /// The linked hubs of the other scopes that could not be read.
+    pub(super) unread_scope_hubs: BTreeSet<HubNo>,
 }
 
 impl Check {
@@ -48,7 +49,7 @@ impl Check {
             failure: None,
             failure_ttl: INCOMPLETE_TTL,
             other_hub: None,
-            has_silent_scope: false,
+            unread_scope_hubs: BTreeSet::new(),
         }
     }
 

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use berth_core::reconcile::{DRIFT_TTL_MS, ObservedRegistration, VerifyTrigger};
+use berth_core::reconcile::{DRIFT_TTL_MS, ObservedIdentity, ObservedRegistration, VerifyTrigger};
 use berth_core::{DeviceId, Mapping, RegistrationId, Scope};
 use tokio::time::Instant;
 
@@ -10,9 +10,10 @@ use super::Verifier;
 use super::absence::Check;
 use super::scopes::Candidate;
 use crate::azure::gate::Priority;
+use crate::ids::DeviceQuery;
 use crate::ids::scan::ScanFreshness;
 use crate::node::directory::served_scope;
-use crate::outcome::{FailureCause, Finding, QueryError, QueryResult, Verification};
+use crate::outcome::{Finding, QueryError, QueryResult, Verification};
 
 /// Scopes that do not respond must not delay a report beyond its deadline.
 const SCOPES_WAIT_MAX: Duration = Duration::from_secs(3);
@@ -43,13 +44,37 @@ impl Verifier {
                         Err(error) if error.is_from_azure => error,
                         result => return result,
                     };
-                check.has_silent_scope |= error.cause == FailureCause::Unavailable;
-                if self.is_required(scope, mapping) && !scope.credential_ref.is_empty() {
+                if scope.credential_ref.is_empty() {
+                    continue;
+                }
+                check.unread_scope_hubs.extend(scope.linked_hubs.iter().copied());
+                if self.is_required(scope, mapping) {
                     check.add_failed_scope(error);
                 }
             }
         }
         Ok(None)
+    }
+
+    /// Returns true if a scope that could not be read may have sent the device to another hub.
+    pub(super) async fn may_be_in_unread_scope(&self, query: &DeviceQuery, check: &Check) -> bool {
+        let topology = query.snapshot.topology();
+        let deadline = self.term.clock.instant() + SCOPES_WAIT_MAX;
+        for hub in check.unread_scope_hubs.iter().filter_map(|no| topology.hub(*no)) {
+            if query.mapping.hub == Some(hub.no) || topology.is_offline(hub) {
+                continue;
+            }
+            let read = self.term.azure.identity(hub, &query.device, Priority::Spare);
+            let may_have_it = match self.term.clock.timeout_at(deadline, read).await {
+                Ok(Ok(identity)) => identity != ObservedIdentity::Missing,
+                // Another stamp's outage must not hold up a deletion that an event or an operator has reported.
+                _ => query.purpose == VerifyTrigger::Sweep,
+            };
+            if may_have_it {
+                return true;
+            }
+        }
+        false
     }
 
     /// Returns true if a proof of absence needs this scope, because the device has none and may belong to it.
