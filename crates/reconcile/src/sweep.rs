@@ -17,6 +17,7 @@ pub mod report;
 mod restored;
 mod retry;
 pub mod run;
+pub mod silent;
 pub mod stranded;
 mod suspects;
 mod trust;

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use berth_azure::hub::DeviceStatus;
 use berth_emulator::{Clock, Command};
 use berth_proto::v1;
 use berth_proto::v1::{ReportFinding, SweepState};
@@ -169,6 +170,18 @@ async fn sweep_gives_up_on_a_dps_that_is_down() {
 }
 
 #[tokio::test]
+async fn leader_sweeps_a_hub_that_was_given_up_when_it_returns() {
+    let bed = AzureBed::with_individuals(2).await.scheduled().await;
+    bed.set_identities(&["unit-000000".to_owned()], DeviceStatus::Disabled).await;
+    bed.set_outage(A, true).await;
+    bed.sweep_without(A).await;
+    bed.pass_minutes(12, 30).await;
+
+    bed.set_outage(A, false).await;
+    bed.within(15, async || bed.mapping("unit-000000").await.status() == v1::MappingStatus::Disabled).await;
+}
+
+#[tokio::test]
 async fn sweep_gives_up_on_a_hub_that_is_down() {
     let bed = AzureBed::with_healthy_stamp(false).await;
     bed.seed_and_assign("known-", A, 10).await;
@@ -240,10 +253,54 @@ async fn sweep_retires_no_device_that_a_silent_scope_may_have() {
     bed.set_outage(SECOND_DPS, true).await;
 
     bed.sweep_without(SECOND_SCOPE).await;
-    assert_eq!(bed.drifted_ids().await, [moved.clone(), deleted.clone()]);
+    assert_eq!(bed.drifted_ids().await, std::slice::from_ref(&moved));
     assert_eq!(bed.mapping(&moved).await.status(), v1::MappingStatus::Assigned);
+    bed.pass_minutes(1, 30).await;
+    bed.hint(&moved).await;
+    assert_eq!(bed.mapping(&moved).await.status(), v1::MappingStatus::Assigned);
+    // No hub of the silent scope has this one.
+    assert_eq!(bed.mapping(&deleted).await.status(), v1::MappingStatus::Unassigned);
     bed.set_outage(SECOND_DPS, false).await;
     bed.finish_sweep().await;
     assert!(bed.are_at(&[moved], Some(HEALTHY)));
     assert_eq!(bed.mapping(&deleted).await.status(), v1::MappingStatus::Unassigned);
+}
+
+#[tokio::test]
+async fn sweep_retires_no_device_while_a_scope_and_its_hub_are_silent() {
+    let bed = AzureBed::with_healthy_stamp(false).await;
+    bed.seed("unit-", A, 2).await;
+    bed.finish_sweep().await;
+    bed.clock.advance(Duration::from_secs(300));
+    let absent = ["unit-000000".to_owned()];
+    bed.delete_identities(&absent, A).await;
+    bed.clock.advance(Duration::from_secs(300));
+    bed.set_outage(SECOND_DPS, true).await;
+    bed.set_outage(HEALTHY, true).await;
+
+    bed.berth(&format!("reconcile sweep --scope {SCOPE}")).await;
+    bed.await_sweep().await;
+    assert_eq!(bed.drifted_ids().await, absent);
+    assert_eq!(bed.mapping(&absent[0]).await.status(), v1::MappingStatus::Assigned);
+}
+
+#[tokio::test]
+async fn sweep_retires_no_device_that_a_refusing_scope_may_have() {
+    let bed = AzureBed::with_healthy_stamp(false).await;
+    bed.seed("unit-", A, 2).await;
+    bed.finish_sweep().await;
+    bed.clock.advance(Duration::from_secs(300));
+    let moved = ["unit-000000".to_owned()];
+    bed.delete_identities(&moved, A).await;
+    bed.seed_in_second_scope("unit-", 1).await;
+    bed.clock.advance(Duration::from_secs(300));
+    let lapsed = bed.dir.path().join("lapsed");
+    std::fs::write(&lapsed, format!("HostName={SECOND_DPS};SharedAccessKeyName=old;SharedAccessKey=b2xk"))
+        .unwrap();
+    bed.berth(&format!("scope update {SECOND_SCOPE} --credential-ref file:{}", lapsed.display())).await;
+
+    bed.berth(&format!("reconcile sweep --scope {SCOPE}")).await;
+    bed.await_sweep().await;
+    assert_eq!(bed.drifted_ids().await, moved);
+    assert_eq!(bed.mapping(&moved[0]).await.status(), v1::MappingStatus::Assigned);
 }

@@ -15,6 +15,7 @@ use crate::sweep::names::hash;
 use crate::sweep::plan::plan_sweep;
 use crate::sweep::report::{SweepOptions, SweepReport, SweepSlot, SweepState, SweepTarget};
 use crate::sweep::run::{Occasion, run_sweep};
+use crate::sweep::silent::watch_silent_targets;
 use crate::sweep::stranded::watch_emptied_hubs;
 
 /// Minimum delay before a new leader's first sweep. The previous leader may have just run one.
@@ -81,9 +82,11 @@ impl Reconciler {
     pub(crate) async fn run_sweeps(self, interval: Option<Duration>) {
         let run = async |leader: Arc<Leader>| {
             let early = OptionFuture::from(interval.map(|_| watch_counts(&leader)));
+            let retries = OptionFuture::from(interval.map(|_| watch_silent_targets(&leader)));
             tokio::join!(
                 self.run_term_sweeps(Arc::clone(&leader), interval),
                 early,
+                retries,
                 watch_emptied_hubs(&leader)
             );
         };

@@ -1,6 +1,6 @@
 //! Remembers what sweeps could not read, so that an empty drift list is not taken for agreement.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use berth_core::risk::{Risk, RiskKind};
 use berth_core::{Topology, counted};
@@ -16,6 +16,8 @@ const WARNINGS_MAX: usize = 16;
 pub(crate) struct Gaps {
     /// The reason why each listing was not compared.
     pub(super) skipped: BTreeMap<SweepTarget, String>,
+    /// The skipped targets that a sweep has given up early, because they answered no page.
+    pub(super) silent: BTreeSet<SweepTarget>,
     pub(super) malformed_rows: BTreeMap<SweepTarget, u64>,
     /// The number of devices whose check has failed, and the first cause.
     unread: Option<(u64, String)>,
@@ -42,9 +44,11 @@ impl Gaps {
     pub(super) fn update(&mut self, newer: Self, targets: &[SweepTarget], is_whole: bool) {
         for target in targets {
             self.skipped.remove(target);
+            self.silent.remove(target);
             self.malformed_rows.remove(target);
         }
         self.skipped.extend(newer.skipped);
+        self.silent.extend(newer.silent);
         self.malformed_rows.extend(newer.malformed_rows);
         if is_whole || newer.unread.is_some() {
             self.unread = newer.unread;

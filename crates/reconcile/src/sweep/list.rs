@@ -300,11 +300,15 @@ impl SweepRun {
     ) -> Result<Option<Listing<T>>, SweepError> {
         self.yield_to_evacuations(pages.gate(), 1).await?;
         let is_evacuation = matches!(self.occasion, Occasion::Emptying { is_evacuation: true, .. });
-        pages.gives_up_early = !is_evacuation && !self.answered.lock().contains(&target);
+        let gives_up_early = !is_evacuation && !self.answered.lock().contains(&target);
+        pages.gives_up_early = gives_up_early;
         let name = pages.gate().name;
         let page = pages.next().inspect_err(|error| {
             if error.cause == FailureCause::Unavailable {
                 self.silent.lock().insert(name.to_owned());
+                if gives_up_early {
+                    self.gaps.lock().silent.insert(target);
+                }
             }
         });
         let page = self.unless_cancelled(page).await?;

@@ -36,6 +36,8 @@ pub(crate) enum Occasion {
     Requested(SweepOptions),
     /// A hub's count of devices has changed.
     Count,
+    /// An earlier sweep has given up these targets.
+    Retry,
     /// Moves are emptying these hubs.
     Emptying { hubs: Vec<HubName>, is_evacuation: bool },
 }

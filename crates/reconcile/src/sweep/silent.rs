@@ -1,0 +1,19 @@
+//! Lists the targets again that a sweep has given up, so that a short outage does not skip them for a whole interval.
+
+use std::time::Duration;
+
+use super::run::{Occasion, run_early_sweep};
+use crate::leader::Leader;
+
+const RETRY_INTERVAL: Duration = Duration::from_mins(10);
+
+/// Never returns.
+pub(crate) async fn watch_silent_targets(leader: &Leader) {
+    loop {
+        leader.term.clock.idle(RETRY_INTERVAL).await;
+        let targets = std::mem::take(&mut leader.term.sweep_results.lock().gaps.silent);
+        if !targets.is_empty() {
+            run_early_sweep(leader, &targets, Occasion::Retry).await;
+        }
+    }
+}
