@@ -70,6 +70,8 @@ enum MigrateCommand {
     /// Complete a migration irreversibly, or end a rollback that cannot return all members
     Complete(actions::CompleteArgs),
     /// Delete a finished migration, its member list and its history
+    ///
+    /// Keep a migration while it has left devices at an offline hub. Without it, apps can get "not found" for them.
     Forget(actions::StepArgs),
     /// List migrations
     List(inspect::ListArgs),

@@ -229,7 +229,7 @@ pub enum DriftClass {
     Missing,
     /// DPS reports another hub and takes precedence, but the directory may not or cannot adopt it.
     WrongHub,
-    /// DPS reports another hub or none, and Berth cannot decide until the device registers again.
+    /// Berth cannot decide where the device is: its record is old, or a second identity is connected or may be a copy.
     Pending,
     /// The registration belongs to another device, or a second hub also has this identity.
     Duplicate,

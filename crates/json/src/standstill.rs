@@ -110,7 +110,7 @@ fn stall_choices(migration: &v1::Migration, is_blocked: bool) -> Vec<String> {
     if migration.disconnect_seconds == 0 && !is_blocked && can_disconnect(migration) {
         choices.push(format!(
             "`berth migrate nudge {no} --disconnect 60s` replaces the nudge, also for later waves, and takes each remaining \
-             device offline until it registers again; run `berth drill` first"
+             device offline until it registers again; run a drill first; see `berth drill --help`"
         ));
     }
     if has_arrivals(migration) {

@@ -925,9 +925,10 @@ pub enum DriftClass {
     Missing = 1,
     /// DPS reports another hub, and the directory cannot or may not adopt it.
     WrongHub = 2,
-    /// DPS reports another hub or none, but its record predates the mapping's last change. The device must register again.
+    /// Berth cannot decide where the device is. DPS's record predates the mapping's last change, or a second identity is
+    /// connected or may be a copy.
     Pending = 3,
-    /// The registration belongs to another device, or the identity also exists on another hub.
+    /// The registration belongs to another device, or another hub has a second identity that the device must not use.
     Duplicate = 4,
     /// The device is disabled in either the directory or Azure, but not both.
     Disabled = 5,
@@ -10237,7 +10238,8 @@ pub mod migration_service_client {
                 );
             self.inner.unary(req, path, codec).await
         }
-        /// Deletes an ended migration with its member list and history.
+        /// Deletes an ended migration with its member list and history. Devices that it has left at an offline hub can then
+        /// get a final "not found".
         pub async fn forget_migration(
             &mut self,
             request: impl tonic::IntoRequest<super::ForgetMigrationRequest>,
@@ -10492,7 +10494,8 @@ pub mod migration_service_server {
             tonic::Response<super::CompleteMigrationResponse>,
             tonic::Status,
         >;
-        /// Deletes an ended migration with its member list and history.
+        /// Deletes an ended migration with its member list and history. Devices that it has left at an offline hub can then
+        /// get a final "not found".
         async fn forget_migration(
             &self,
             request: tonic::Request<super::ForgetMigrationRequest>,

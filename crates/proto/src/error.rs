@@ -85,10 +85,10 @@ pub enum ApiError {
         /// How long the caller may cache this result.
         remember_for: Duration,
     },
-    /// DPS was not queried, because the budget is exhausted.
-    #[error("the budget of {per_minute} DPS queries per minute for scope `{place}` is exhausted; try again in {} ms", .retry_after.as_millis())]
+    /// DPS or a hub was not queried, because its budget is exhausted.
+    #[error("the budget of {per_minute} Azure calls per minute for `{place}` is exhausted; try again in {} ms", .retry_after.as_millis())]
     BudgetSpent {
-        /// The scope's name.
+        /// The name of the scope or hub.
         place: String,
         /// The budget, in queries per minute.
         per_minute: u64,

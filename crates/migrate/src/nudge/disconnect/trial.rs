@@ -92,7 +92,7 @@ impl Disconnects {
         hub: &Hub,
     ) -> QueryResult<()> {
         let reason = format!(
-            "`{device}` is disabled at its destination without Berth's marker; enable it unless you revoked it, and run `berth drill`"
+            "`{device}` is disabled at its destination without Berth's marker; enable it unless you revoked it, and run a drill; see `berth drill --help`"
         );
         // Released log filters name this target.
         tracing::warn!(target: "berth_reconcile::disconnect::trial", migration = no.0, hub = %hub.name, reason, "disconnects stopped");
