@@ -14,6 +14,8 @@ use crate::error::{GatewayError, HubErrorCode};
 
 /// The pause after a search that has found nothing.
 const PAUSE: Duration = Duration::from_secs(1);
+/// A healthy hub in another region can need this long to answer.
+const SEARCH_TIME_MIN: Duration = Duration::from_millis(500);
 /// Further IDs are searched without a pause.
 const IDS_MAX: usize = 10_000;
 
@@ -71,7 +73,7 @@ impl MissedIds {
             None => self.forget(device),
         }
         // The pause has used the call's time, so a hub that has not answered may be healthy.
-        if turn.is_some() && found.is_err() && Instant::now() >= deadline && deadline < started + PAUSE {
+        if turn.is_some() && found.is_err() && deadline < started + SEARCH_TIME_MIN {
             return Err(timed_out());
         }
         found
@@ -150,10 +152,7 @@ mod tests {
     async fn search_that_the_pause_has_left_no_time_blames_no_hub() {
         let ids = after_a_miss().await;
         let deadline = Instant::now() + PAUSE + Duration::from_millis(10);
-        let search = async {
-            sleep_until(deadline).await;
-            Err(GatewayError::new(HubErrorCode::ServiceUnavailable, "the hub timed out".to_owned()))
-        };
+        let search = async { Err(GatewayError::new(HubErrorCode::ServiceUnavailable, "the hub timed out")) };
         let error = ids.search("d", deadline, search).await.unwrap_err();
         assert!(error.message.contains("a moment ago"), "{error:?}");
     }
