@@ -130,7 +130,7 @@ impl Verifier {
                     identity = ObservedIdentity::Missing;
                 }
             }
-            if identity.status().is_some() && self.is_leftover(topology, hub, &case).await {
+            if identity.status().is_some() && self.is_leftover(topology, hub, &case).await? {
                 identity = ObservedIdentity::Missing;
             }
             if identity.status().is_some() {
@@ -141,13 +141,19 @@ impl Verifier {
     }
 
     /// Returns true if the device may still be at an offline source, and does not use its identity at a third hub.
-    async fn is_leftover(&self, topology: &Topology, hub: &Hub, case: &JudgeInput<'_>) -> bool {
-        let Some(mapping) = case.mapping else { return false };
-        mapping.hub != Some(hub.no)
-            && !topology.is_offline(hub)
-            && case.registration.is_absent()
-            && may_be_at_offline_source(&self.term.directory.newest(), mapping)
-            && !self.term.azure.is_connected(hub, case.device).await
+    async fn is_leftover(&self, topology: &Topology, hub: &Hub, case: &JudgeInput<'_>) -> QueryResult<bool> {
+        let Some(mapping) = case.mapping else { return Ok(false) };
+        // If the enrollment is disabled, the operator must learn of any identity that still admits the device.
+        let may_register =
+            matches!(case.registration, ObservedRegistration::Unassigned | ObservedRegistration::NotEnrolled);
+        let is_third_hub = mapping.hub != Some(hub.no) && !topology.is_offline(hub);
+        if !may_register || !is_third_hub || !may_be_at_offline_source(&self.term.directory.newest(), mapping)
+        {
+            return Ok(false);
+        }
+        let (_, is_connected) =
+            self.term.azure.identity_and_connection(hub, case.device, Priority::Spare).await?;
+        Ok(!is_connected)
     }
 
     async fn read_identity(
