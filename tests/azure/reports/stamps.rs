@@ -182,6 +182,17 @@ async fn leader_sweeps_a_hub_that_was_given_up_when_it_returns() {
 }
 
 #[tokio::test]
+async fn leader_sweeps_the_hubs_when_a_scope_that_was_given_up_returns() {
+    let bed = AzureBed::with_individuals(2).await.scheduled().await;
+    bed.set_identities(&["unit-000000".to_owned()], DeviceStatus::Disabled).await;
+    bed.set_outage(DPS, true).await;
+    bed.sweep_without(SCOPE).await;
+
+    bed.set_outage(DPS, false).await;
+    bed.within(15, async || bed.mapping("unit-000000").await.status() == v1::MappingStatus::Disabled).await;
+}
+
+#[tokio::test]
 async fn sweep_gives_up_on_a_hub_that_is_down() {
     let bed = AzureBed::with_healthy_stamp(false).await;
     bed.seed_and_assign("known-", A, 10).await;
