@@ -278,21 +278,23 @@ async fn sweep_retires_no_device_that_a_silent_scope_may_have() {
 }
 
 #[tokio::test]
-async fn sweep_retires_no_device_while_a_scope_and_its_hub_are_silent() {
+async fn sweep_retires_only_recorded_devices_while_a_scope_and_its_hub_are_silent() {
     let bed = AzureBed::with_healthy_stamp(false).await;
     bed.seed("unit-", A, 2).await;
     bed.finish_sweep().await;
     bed.clock.advance(Duration::from_secs(300));
-    let absent = ["unit-000000".to_owned()];
-    bed.delete_identities(&absent, A).await;
+    let [unrecorded, recorded] = ["unit-000000", "unit-000001"].map(str::to_owned);
+    bed.delete_identities(&[unrecorded.clone(), recorded.clone()], A).await;
+    bed.delete_record(&unrecorded).await;
     bed.clock.advance(Duration::from_secs(300));
     bed.set_outage(SECOND_DPS, true).await;
     bed.set_outage(HEALTHY, true).await;
 
     bed.berth(&format!("reconcile sweep --scope {SCOPE}")).await;
     bed.await_sweep().await;
-    assert_eq!(bed.drifted_ids().await, absent);
-    assert_eq!(bed.mapping(&absent[0]).await.status(), v1::MappingStatus::Assigned);
+    assert_eq!(bed.mapping(&recorded).await.status(), v1::MappingStatus::Unassigned);
+    assert_eq!(bed.mapping(&unrecorded).await.status(), v1::MappingStatus::Assigned);
+    assert_eq!(bed.drifted_ids().await, [unrecorded]);
 }
 
 #[tokio::test]

@@ -265,8 +265,7 @@ impl Verifier {
         }
         // A device that moves between the read of DPS and that of its hub looks retired.
         if matches!(verdict, Verdict::Write(assign) if assign.status == Some(Status::Unassigned)) {
-            // A retirement would outrank an earlier registration in that scope for good.
-            if self.may_be_in_unread_scope(query, check).await {
+            if self.may_be_in_unread_scope(query, registration, check).await {
                 let ours = directory_side(snapshot, mapping);
                 let drift = Drift { class: DriftClass::Missing, ours, theirs: DriftSide::default() };
                 let missing = Finding::Negative { kind: NoHubReason::Missing, drift: Some(drift) };

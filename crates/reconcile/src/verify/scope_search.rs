@@ -57,7 +57,12 @@ impl Verifier {
     }
 
     /// Returns true if a scope that could not be read may have sent the device to another hub.
-    pub(super) async fn may_be_in_unread_scope(&self, query: &DeviceQuery, check: &Check) -> bool {
+    pub(super) async fn may_be_in_unread_scope(
+        &self,
+        query: &DeviceQuery,
+        registration: &ObservedRegistration,
+        check: &Check,
+    ) -> bool {
         let topology = query.snapshot.topology();
         let deadline = self.term.clock.instant() + SCOPES_WAIT_MAX;
         for hub in check.unread_scope_hubs.iter().filter_map(|no| topology.hub(*no)) {
@@ -67,8 +72,9 @@ impl Verifier {
             let read = self.term.azure.identity(hub, &query.device, Priority::Spare);
             let may_have_it = match self.term.clock.timeout_at(deadline, read).await {
                 Ok(Ok(identity)) => identity != ObservedIdentity::Missing,
-                // Another stamp's outage must not hold up a deletion that an event or an operator has reported.
-                _ => query.purpose == VerifyTrigger::Sweep,
+                // Another stamp's outage must not hide a deletion. But without a record of its own to compare, a
+                // retirement would outrank an earlier registration in that scope for good.
+                _ => query.purpose == VerifyTrigger::Sweep && registration.is_absent(),
             };
             if may_have_it {
                 return true;
