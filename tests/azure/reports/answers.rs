@@ -4,12 +4,12 @@ use std::time::Duration;
 
 use berth_azure::IfMatch;
 use berth_emulator::{Clock as _, Command};
-use berth_proto::v1::{DriftClass, ReportFinding};
+use berth_proto::v1::{DriftClass, MappingStatus, ReportFinding};
 use berth_tests::process::eventually;
 
 use crate::app::{Answer, Operation};
 use crate::bed::helpers::{A, B};
-use crate::bed::{AzureBed, DPS, HUBS, SCOPE, fail, ids};
+use crate::bed::{AzureBed, DPS, HUBS, SCOPE, fail, ids, realistic_emulator};
 
 const ID: &str = "unit-000000";
 
@@ -212,4 +212,39 @@ async fn failed_checks_do_not_prolong_a_later_proof() {
     set_outage(&bed, DPS, false).await;
     assert_eq!(bed.invoke_within(ID, 10).await.answer(), Answer::NotFound);
     assert!(bed.report_not_found(ID).await.retry_after.unwrap().seconds <= 2);
+}
+
+/// Starts with a device that works at the first hub, and whose registration at the second has failed.
+async fn with_failed_registration() -> AzureBed {
+    let emulator = realistic_emulator().edit(|config| config.dps[0].assigning_ms = 1_000);
+    let bed = AzureBed::real_time(emulator, 1).await;
+    bed.create_group().await;
+    bed.register_by_group(ID).await;
+    bed.finish_sweep().await;
+    bed.pass_minutes(2, 60).await;
+    bed.point_at(B).await;
+    set_outage(&bed, B, true).await;
+    bed.register_in_group(&[ID.to_owned()]).await;
+    bed.within(1, async || bed.azure.assignments(SCOPE)[0].status == "failed").await;
+    set_outage(&bed, B, false).await;
+    bed.pass_minutes(1, 60).await;
+    bed
+}
+
+#[tokio::test]
+async fn retry_of_a_failed_registration_is_awaited_although_dps_lags() {
+    let bed = with_failed_registration().await;
+    bed.run(Command::Lie { service: DPS.to_owned(), ms: 4_900 }).await;
+    bed.register_in_group(&[ID.to_owned()]).await;
+    // The device has reached the second hub, but does not connect.
+    assert_eq!(bed.invoke_within(ID, 60).await.answer(), Answer::Offline);
+    assert_eq!(bed.mapping(ID).await.hub, B);
+}
+
+#[tokio::test]
+async fn deleted_identity_with_a_failed_registration_is_final_within_ten_seconds() {
+    let bed = with_failed_registration().await;
+    bed.delete_identities(&[ID.to_owned()], A).await;
+    assert_eq!(bed.invoke_within(ID, 10).await.answer(), Answer::NotFound);
+    assert_eq!(bed.mapping(ID).await.status(), MappingStatus::Failed);
 }

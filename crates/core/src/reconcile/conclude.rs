@@ -22,7 +22,7 @@ pub enum DpsReading {
     #[default]
     Exempt,
     Absent,
-    /// The record names a hub. It may hide a newer registration for [`DPS_LAG_MS`].
+    /// The record names a hub, or has failed to replace one. It may hide a newer registration for [`DPS_LAG_MS`].
     Recorded,
     Failed,
     Assigning,

@@ -5,9 +5,9 @@ mod copies;
 pub use self::copies::judge_connection;
 use super::registry::{Location, Unread};
 use super::{
-    ASSIGNING_TTL_MS, CLOCK_SKEW_MARGIN_MS, Drift, DriftClass, DriftSide, JudgeInput, LISTED_ABSENCE_MS,
-    MEMBER_ABSENCE_MS, NEGATIVE_TTL_MS, NoHubReason, ObservedIdentity, ObservedRegistration, Verdict,
-    VerifyTrigger,
+    ASSIGNING_TTL_MS, CLOCK_SKEW_MARGIN_MS, DPS_LAG_MS, Drift, DriftClass, DriftSide, JudgeInput,
+    LISTED_ABSENCE_MS, MEMBER_ABSENCE_MS, NEGATIVE_TTL_MS, NoHubReason, ObservedIdentity,
+    ObservedRegistration, Verdict, VerifyTrigger,
 };
 use crate::migration::{Member, MoveKind};
 use crate::{
@@ -149,6 +149,9 @@ impl KnownDevice<'_> {
                 if self.mapping.status == Status::Failed
                     || (self.is_newer(*updated) && !self.mapping.is_unconfirmed()) =>
             {
+                if self.may_be_retrying(identity) {
+                    return Ok(self.negative(None, None));
+                }
                 self.judge_without_hub(Status::Failed, *updated)
             }
             ObservedRegistration::Failed { .. } => {
@@ -160,6 +163,14 @@ impl KnownDevice<'_> {
             }
             _ => self.judge_without_hub(Status::Unassigned, None),
         })
+    }
+
+    /// Returns true if a report may have met a new registration that DPS does not show yet.
+    fn may_be_retrying(&self, identity: ObservedIdentity) -> bool {
+        self.input.trigger == VerifyTrigger::Report
+            && self.mapping.status == Status::Assigned
+            && identity == ObservedIdentity::Missing
+            && self.input.absent_ms <= DPS_LAG_MS
     }
 
     /// Returns the verdict for a device that is retired, or must be. DPS names its mapped hub or none.

@@ -31,6 +31,7 @@ pub(super) struct Check {
     pub(super) identities: Identities,
     /// The time of the newest registration in a required scope.
     registered: Option<Timestamp>,
+    has_failed_registration: bool,
     /// Describes the first failed reading.
     failure: Option<String>,
     failure_ttl: Duration,
@@ -46,6 +47,7 @@ impl Check {
             readings: Readings { started_ms, ..Readings::default() },
             identities: Identities::new(),
             registered: None,
+            has_failed_registration: false,
             failure: None,
             failure_ttl: INCOMPLETE_TTL,
             other_hub: None,
@@ -61,6 +63,7 @@ impl Check {
         };
         self.readings.dps = self.readings.dps.max(reading);
         self.registered = self.registered.max(registration.updated());
+        self.has_failed_registration |= matches!(registration, ObservedRegistration::Failed { .. });
     }
 
     pub(super) fn add_failed_scope(&mut self, error: QueryError) {
@@ -154,13 +157,18 @@ impl Verifier {
     pub(super) fn conclude_absence(
         &self,
         device: &DeviceId,
-        epoch: Epoch,
+        mapping: &Mapping,
         mut check: Check,
         mut verification: Verification,
     ) -> Verification {
         let absences = &self.term.absences;
         let now_ms = self.term.clock.now_ms();
+        let epoch = mapping.epoch;
         let readings = &mut check.readings;
+        // DPS remembers the hub behind a failed registration, and a retry removes the identity there.
+        if check.has_failed_registration && mapping.hub.is_some() {
+            readings.dps = readings.dps.max(DpsReading::Recorded);
+        }
         if !readings.is_seen_elsewhere && self.is_stranded(device) {
             readings.movement = Movement::Expected;
         }

@@ -203,7 +203,7 @@ impl Verifier {
         let mut verification = Verification::new(finding, ttl_ms);
         if is_missed {
             self.complete_readings(query, &verification.finding, &mut check).await?;
-            verification = self.conclude_absence(device, epoch, check, verification);
+            verification = self.conclude_absence(device, &query.mapping, check, verification);
         } else if matches!(verification.finding, Finding::Negative { kind: NoHubReason::Missing, .. }) {
             self.term.absences.add_miss(device, epoch, registration.updated());
         }

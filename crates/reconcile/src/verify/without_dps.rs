@@ -135,7 +135,7 @@ impl Verifier {
             let is_expected = mapping.member.is_some() && mapping.is_switched();
             check.readings.movement = if is_expected { Movement::Expected } else { membership(mapping) };
             check.add_presences(topology, mapping, &presences);
-            self.conclude_absence(device, mapping.epoch, check, verification)
+            self.conclude_absence(device, mapping, check, verification)
         } else {
             let drift = verification.finding.drift().cloned();
             Verification::new(Finding::Negative { kind: NoHubReason::Disabled, drift }, NEGATIVE_TTL_MS)
