@@ -46,11 +46,14 @@ async fn lookup_rechecks_negative_result_after_expiry() {
         ),
     ] {
         let epoch = adopt(&mut bed, device).await;
-        // A failure counts only if it is newer than the mapping.
+        bed.azure_api.set_registration(device, Ok(Some(state)));
+        // A failure counts only if it is newer than the mapping, and DPS still shows it after its lag.
         if kind == NegativeKind::Failed {
             bed.clock.advance(Duration::from_secs(600));
+            let early = bed.report(device, HUB_1, epoch, HubObservation::NotFound).await.unwrap();
+            assert_eq!(early.finding(), ReportFinding::NotVerified);
+            bed.clock.advance(Duration::from_secs(6));
         }
-        bed.azure_api.set_registration(device, Ok(Some(state)));
         let changed = bed.report(device, HUB_1, epoch, HubObservation::NotFound).await.unwrap();
         assert_eq!((changed.finding(), negative_of(&changed).kind()), (ReportFinding::Changed, kind));
         bed.azure_api.set_registration(device, Ok(Some(assigned(device, HUB_2, None))));
