@@ -21,6 +21,7 @@ VALUES = {
     "ALL_HOSTS": "prod-1.azure-devices.net prod-2.azure-devices.net",
     "URL": "https://127.0.0.1:1/hooks/dps/allocate?scope=0ne00112233&code=only-for-the-emulator",
     "HUB_NAME": "prod-1",
+    "WEST": "prod-1",
     "ID": "d-000000",
     "UNITS": "2",
     "SKU": "S1",
