@@ -12,6 +12,7 @@ use std::sync::Arc;
 use berth_consensus::directory::Directory;
 use berth_consensus::raft::{Clock, RaftNode};
 use berth_core::{Command, DeviceId, Mapping, Outcome, Proposal, Rejection};
+use futures_util::FutureExt;
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
@@ -71,6 +72,15 @@ impl NodeContext {
         self.spawn_with_cleanup(name, task, || ());
     }
 
+    /// Like [`Self::spawn`], but the task has run up to its first wait when this returns.
+    pub(crate) fn spawn_eagerly(&self, name: &'static str, task: impl Future<Output = ()> + Send + 'static) {
+        let panics = self.raft.panics().clone();
+        let mut task = async move { panics.catch(name, task.boxed()).await.unwrap_or_default() }.boxed();
+        if (&mut task).now_or_never().is_none() {
+            self.spawn(name, task);
+        }
+    }
+
     /// Like [`Self::spawn`], but calls `clean_up` after a panic.
     pub(crate) fn spawn_with_cleanup(
         &self,
@@ -79,7 +89,7 @@ impl NodeContext {
         clean_up: impl FnOnce() + Send + 'static,
     ) {
         let panics = self.raft.panics().clone();
-        let task = futures_util::FutureExt::boxed(task);
+        let task = task.boxed();
         let mut tasks = self.tasks.lock();
         while tasks.try_join_next().is_some() {}
         tasks.spawn(async move { panics.catch(name, task).await.unwrap_or_else(clean_up) });

@@ -252,3 +252,22 @@ async fn status_names_the_quota_that_a_move_waits_for() {
     assert!(status.contains("\"awaited_quota\": null"), "{status}");
     test.stop().await;
 }
+
+#[tokio::test]
+async fn concurrent_checks_leave_half_of_the_saved_budget_to_reports() {
+    let mut test = MigrationTest::with_connected_devices(None).await;
+    test.pass(5).await;
+    let left = async |test: &MigrationTest| {
+        let request = v1::GetBudgetRequest { scope: SCOPE.to_owned(), ..Default::default() };
+        test.bed.client.budget(request).await.unwrap().budgets[0].left
+    };
+    let saved = left(&test).await;
+    test.start_move("reprovision").await;
+    test.step_until(async |test| {
+        let left = left(test).await;
+        assert!(left >= saved / 2, "{left} of {saved}");
+        test.get().await.members.unwrap().settled >= 100
+    })
+    .await;
+    test.stop().await;
+}

@@ -75,7 +75,8 @@ impl Verifier {
                 let device = device.clone();
                 let query = berth_edge::audit::side_effect(run(self.clone()));
                 // The query has its own task, so that it finishes and fills the cache even if all callers give up.
-                self.term.spawn("device-check", async move {
+                // It charges its first read at once. Otherwise concurrent checks would all count on the same spare budget.
+                self.term.spawn_eagerly("device-check", async move {
                     let verification = query.await.unwrap_or_else(Verification::from);
                     owner.publish(FlightResult { device, epoch, purpose, verification });
                 });
