@@ -40,8 +40,9 @@ impl Verifier {
         let Some(destination) = self.awaited_at(device, epoch) else {
             return self.verify(device, epoch).await;
         };
+        let awaited = Verification::new(Finding::negative(NoHubReason::Enrolling), READ_INTERVAL_MS);
         if self.lacks_twin(&destination, device, epoch).await {
-            return Verification::new(Finding::negative(NoHubReason::Enrolling), READ_INTERVAL_MS);
+            return awaited;
         }
         let mut verification = self.verify(device, epoch).await;
         let cache = &self.term.cache;
@@ -54,6 +55,10 @@ impl Verifier {
                     verification.retry_after = verification.retry_after.min(Duration::from_millis(left_ms));
                     cache.shorten_finding(device, epoch, left_ms);
                 }
+            }
+            // A batch of members arrives at once. After a refusal, the app would wait a whole second.
+            Finding::NotVerified { ref cause, .. } if cause.is_budget_spent() && left_ms.is_some() => {
+                return awaited;
             }
             // The absence has ended.
             Finding::Confirmed => cache.update_twin_wait(device, epoch, |wait| *wait = None),
