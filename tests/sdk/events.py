@@ -106,6 +106,13 @@ class Events(unittest.TestCase):
         self.drain()
         self.assert_moved(DEVICES[0])
 
+    def test_deletion_before_the_record_retires_no_moved_device(self) -> None:
+        self.berth("emulator", "lie", self.fleet["dps"], "4900ms")
+        self.move(DEVICES[0])
+        self.events.send_message(event("DeviceDeleted", DEVICES[0], self.old))
+        self.drain()
+        self.assert_moved(DEVICES[0])
+
     def test_event_outlasts_a_failure_of_dps(self) -> None:
         self.move(DEVICES[0])
         self.berth("emulator", "fail-next", "dps.registration.get", "500")

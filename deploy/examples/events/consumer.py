@@ -22,6 +22,8 @@ CREATED = "Microsoft.Devices.DeviceCreated"
 DELETED = "Microsoft.Devices.DeviceDeleted"
 # An event can precede DPS's record, so a result that contradicts it gets this many attempts.
 EARLY_ATTEMPTS = 4
+# A move deletes the old identity up to 5 s before DPS shows the new hub. An earlier check would retire the device.
+DELETION_DELAY_SECONDS = 6
 
 
 def open_queue(name: str) -> QueueClient:
@@ -69,7 +71,11 @@ def reconcile(device: str, hub: str, is_created: bool, attempt: int) -> bool:
 def handle(message: QueueMessage, events: QueueClient, unreadable: QueueClient) -> None:
     attempt = message.dequeue_count or 1
     try:
-        is_final = reconcile(*read_event(message.content or ""), attempt)
+        device, hub, is_created = read_event(message.content or "")
+        if not is_created and attempt == 1:
+            events.update_message(message, visibility_timeout=DELETION_DELAY_SECONDS)
+            return
+        is_final = reconcile(device, hub, is_created, attempt)
     except (OSError, HTTPException) as error:
         logging.warning("cannot pass message %s to Berth: %s", message.id, error)
         is_final = False
