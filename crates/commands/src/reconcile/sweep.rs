@@ -248,10 +248,13 @@ fn summary_lines(sweep: &v1::Sweep, hubs_changed: Option<u64>) -> Vec<String> {
         (sweep.odd_rows, "row", "could not be parsed"),
         (sweep.distrusted_listings, "listing", "incomplete"),
     ]);
-    match found.join(", ") {
-        none if none.is_empty() => lines.push("No unresolved drift was found.".to_owned()),
-        found => lines.push(format!("Drift: {found}; `berth reconcile drift` lists them.")),
-    }
+    lines.push(if !found.is_empty() {
+        format!("Drift: {}; `berth reconcile drift` lists them.", found.join(", "))
+    } else if sweep.state() == v1::SweepState::Completed && unresolved.is_empty() {
+        "No unresolved drift was found.".to_owned()
+    } else {
+        "The sweep has found no drift so far, but it has not compared everything.".to_owned()
+    });
     for (heading, list) in [("Changed", changed), ("Unresolved", unresolved)] {
         if !list.is_empty() {
             lines.push(format!("{heading}: {list}."));
@@ -285,6 +288,18 @@ mod tests {
         for (began, expected) in [(None, None), (at(2), None), (at(1), Some(0))] {
             observed.sweep_began = began;
             assert_eq!(hubs_changed(&sweep, &observed), expected);
+        }
+    }
+
+    #[test]
+    fn summary_rules_out_drift_only_after_a_complete_comparison() {
+        let verdict = |state: v1::SweepState, unverified| {
+            let sweep = v1::Sweep { state: state.into(), unverified, ..Default::default() };
+            summary_lines(&sweep, None).remove(2)
+        };
+        assert_eq!(verdict(v1::SweepState::Completed, 0), "No unresolved drift was found.");
+        for line in [verdict(v1::SweepState::Completed, 1), verdict(v1::SweepState::Incomplete, 0)] {
+            assert!(line.contains("not compared everything"), "{line}");
         }
     }
 
