@@ -61,10 +61,6 @@ async fn status(test: &GatewayTest, method: Method, rest: &[&str]) -> u16 {
     send(&test.app, method, &[&PATH, rest].concat(), HeaderMap::new(), "").await.0
 }
 
-async fn set_outage(test: &GatewayTest, hub: &str, out: bool) {
-    test.bed.run(Command::Outage { service: hub.to_owned(), out }).await;
-}
-
 #[tokio::test(flavor = "multi_thread")]
 async fn batches_of_all_hubs_return_until_completed() {
     let test = GatewayTest::start().await;
@@ -105,7 +101,7 @@ async fn listener_survives_an_outage_and_reads_added_hubs() {
     let mut receiver = client.feedback().await.unwrap();
     send_message(&client, "a1").await;
     let _unsettled = expect_batch(&mut receiver, "a1").await;
-    set_outage(&test, HUBS[0], true).await;
+    test.bed.set_outage(HUBS[0], true).await;
     send_message(&client, "b1").await;
     expect_batch(&mut receiver, "b1").await.settle(Settlement::Accepted);
 
@@ -116,7 +112,7 @@ async fn listener_survives_an_outage_and_reads_added_hubs() {
     send_message(&client, "d1").await;
     expect_batch(&mut receiver, "d1").await.settle(Settlement::Accepted);
 
-    set_outage(&test, HUBS[0], false).await;
+    test.bed.set_outage(HUBS[0], false).await;
     expect_batch(&mut receiver, "a1").await.settle(Settlement::Accepted);
     test.stop().await;
 }
@@ -129,7 +125,7 @@ async fn https_lock_tokens_settle_at_their_hub() {
     send_message(&client, "b1").await;
     let reader = app(&test.bed, &test.gateway, "reader", KEY);
     assert_eq!(send(&reader, Method::GET, &PATH, HeaderMap::new(), "").await.0, 401);
-    set_outage(&test, HUBS[2], true).await;
+    test.bed.set_outage(HUBS[2], true).await;
     let mut batches = [poll(&test).await.unwrap(), poll(&test).await.unwrap()];
     batches.sort();
     let [(a, a_lock), (b, b_lock)] = batches;
@@ -143,8 +139,8 @@ async fn https_lock_tokens_settle_at_their_hub() {
     for invalid in ["1234", "other.example~1234", "hub-a.azure-devices.net~", "hub-a.azure-devices.net~.."] {
         assert_eq!(status(&test, Method::DELETE, &[invalid]).await, 400, "{invalid}");
     }
-    set_outage(&test, HUBS[0], true).await;
-    set_outage(&test, HUBS[1], true).await;
+    test.bed.set_outage(HUBS[0], true).await;
+    test.bed.set_outage(HUBS[1], true).await;
     assert!(status(&test, Method::GET, &[]).await >= 500);
     test.stop().await;
 }

@@ -44,10 +44,6 @@ async fn import(bed: &AzureBed, count: u32) {
     bed.pass_minutes(1, 60).await;
 }
 
-async fn set_outage(bed: &AzureBed, service: &str, out: bool) {
-    bed.run(Command::Outage { service: service.to_owned(), out }).await;
-}
-
 async fn follow_twenty_moves(registration_prefix: &str) {
     let bed = with_imported(20, registration_prefix).await;
     bed.place_all(&Vec::from_iter(ids(registration_prefix, 20)), B).await;
@@ -83,7 +79,7 @@ async fn device_is_followed_although_dps_lags() {
 async fn sighting_without_dps_ends_an_operation_as_temporary() {
     let bed = with_imported(1, "unit-").await;
     bed.place_all(&[ID.to_owned()], B).await;
-    set_outage(&bed, DPS, true).await;
+    bed.set_outage(DPS, true).await;
     assert_eq!(bed.invoke_within(ID, 0).await.end, Some(Answer::Temporary));
     // Only this form lets the gateways of earlier releases search the hubs.
     let response = bed.report_not_found(ID).await;
@@ -152,7 +148,7 @@ async fn device_is_followed_although_its_new_hub_is_slow() {
 #[tokio::test]
 async fn failing_hub_prevents_a_proof_until_it_is_marked_offline() {
     let bed = with_deleted(1).await;
-    set_outage(&bed, HUBS[2], true).await;
+    bed.set_outage(HUBS[2], true).await;
     assert_eq!(bed.invoke_within(ID, 20).await.answer(), Answer::Temporary);
     let problem = bed.report_not_found(ID).await.problem;
     assert!(problem.contains(HUBS[2]) && problem.contains("mark it offline"), "{problem}");
@@ -175,12 +171,12 @@ async fn device_that_never_had_a_hub_is_awaited_while_dps_is_down() {
     bed.berth(&format!("device assign {ID} --scope {SCOPE}")).await;
     bed.seed("unit-", A, 1).await;
     bed.connect(ID, A).await;
-    set_outage(&bed, DPS, true).await;
+    bed.set_outage(DPS, true).await;
     assert_eq!(bed.invoke_within(ID, 10).await.end, None);
     // A gateway finds the device through this answer.
     let (_, lookup) = bed.try_berth(&format!("lookup {ID}")).await;
     assert!(lookup.contains("never registered"), "{lookup}");
-    set_outage(&bed, DPS, false).await;
+    bed.set_outage(DPS, false).await;
     assert_eq!(bed.invoke_within(ID, 10).await.answer(), Answer::Success);
 }
 
@@ -207,9 +203,9 @@ async fn devices_without_dps_do_not_wait_for_the_registry() {
 #[tokio::test]
 async fn failed_checks_do_not_prolong_a_later_proof() {
     let bed = with_deleted(1).await;
-    set_outage(&bed, DPS, true).await;
+    bed.set_outage(DPS, true).await;
     assert_eq!(bed.invoke_within(ID, 30).await.answer(), Answer::Temporary);
-    set_outage(&bed, DPS, false).await;
+    bed.set_outage(DPS, false).await;
     assert_eq!(bed.invoke_within(ID, 10).await.answer(), Answer::NotFound);
     assert!(bed.report_not_found(ID).await.retry_after.unwrap().seconds <= 2);
 }
@@ -223,10 +219,10 @@ async fn with_failed_registration() -> AzureBed {
     bed.finish_sweep().await;
     bed.pass_minutes(2, 60).await;
     bed.point_at(B).await;
-    set_outage(&bed, B, true).await;
+    bed.set_outage(B, true).await;
     bed.register_in_group(&[ID.to_owned()]).await;
     bed.within(1, async || bed.azure.assignments(SCOPE)[0].status == "failed").await;
-    set_outage(&bed, B, false).await;
+    bed.set_outage(B, false).await;
     bed.pass_minutes(1, 60).await;
     bed
 }

@@ -56,6 +56,15 @@ impl AzureBed {
         bed
     }
 
+    /// Starts with two devices of the first scope, which a sweep has added five minutes ago.
+    async fn with_two_swept_devices() -> Self {
+        let bed = Self::with_healthy_stamp(false).await;
+        bed.seed("unit-", A, 2).await;
+        bed.finish_sweep().await;
+        bed.clock.advance(Duration::from_secs(300));
+        bed
+    }
+
     async fn seed_in_second_scope(&self, prefix: &str, count: u32) {
         let (dps, hub, prefix) = (SECOND_DPS.to_owned(), HEALTHY.to_owned(), prefix.to_owned());
         self.run(Command::Seed { dps, hub, prefix, registration_prefix: None, first: 0, count }).await;
@@ -253,10 +262,7 @@ async fn read_through_asks_a_hung_scope_last() {
 
 #[tokio::test]
 async fn sweep_retires_no_device_that_a_silent_scope_may_have() {
-    let bed = AzureBed::with_healthy_stamp(false).await;
-    bed.seed("unit-", A, 2).await;
-    bed.finish_sweep().await;
-    bed.clock.advance(Duration::from_secs(300));
+    let bed = AzureBed::with_two_swept_devices().await;
     let [moved, deleted] = ["unit-000000", "unit-000001"].map(str::to_owned);
     bed.delete_identities(&[moved.clone(), deleted.clone()], A).await;
     bed.seed_in_second_scope("unit-", 1).await;
@@ -279,10 +285,7 @@ async fn sweep_retires_no_device_that_a_silent_scope_may_have() {
 
 #[tokio::test]
 async fn sweep_retires_only_recorded_devices_while_a_scope_and_its_hub_are_silent() {
-    let bed = AzureBed::with_healthy_stamp(false).await;
-    bed.seed("unit-", A, 2).await;
-    bed.finish_sweep().await;
-    bed.clock.advance(Duration::from_secs(300));
+    let bed = AzureBed::with_two_swept_devices().await;
     let [unrecorded, recorded] = ["unit-000000", "unit-000001"].map(str::to_owned);
     bed.delete_identities(&[unrecorded.clone(), recorded.clone()], A).await;
     bed.delete_record(&unrecorded).await;
@@ -299,10 +302,7 @@ async fn sweep_retires_only_recorded_devices_while_a_scope_and_its_hub_are_silen
 
 #[tokio::test]
 async fn sweep_retires_no_device_that_a_refusing_scope_may_have() {
-    let bed = AzureBed::with_healthy_stamp(false).await;
-    bed.seed("unit-", A, 2).await;
-    bed.finish_sweep().await;
-    bed.clock.advance(Duration::from_secs(300));
+    let bed = AzureBed::with_two_swept_devices().await;
     let moved = ["unit-000000".to_owned()];
     bed.delete_identities(&moved, A).await;
     bed.seed_in_second_scope("unit-", 1).await;

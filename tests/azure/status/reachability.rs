@@ -2,7 +2,6 @@
 
 use berth_azure::IfMatch;
 use berth_azure::hub::DeviceStatus;
-use berth_emulator::Command;
 use berth_proto::v1;
 use berth_tests::process::eventually;
 use serde_json::json;
@@ -28,19 +27,15 @@ pub(crate) async fn await_conditions(bed: &AzureBed, kind: &str, hubs: &[&str]) 
     is_shown.await.expect("the status has other conditions");
 }
 
-async fn set_outage(bed: &AzureBed, hub: &str, out: bool) {
-    bed.run(Command::Outage { service: hub.to_owned(), out }).await;
-}
-
 #[tokio::test]
 async fn dead_hub_with_devices_has_a_condition_until_it_returns() {
     let bed = AzureBed::with_individuals(1).await;
-    set_outage(&bed, A, true).await;
-    set_outage(&bed, B, true).await;
+    bed.set_outage(A, true).await;
+    bed.set_outage(B, true).await;
     bed.pass_minutes(2, 5).await;
     await_conditions(&bed, "HUB_DOWN", &[A]).await;
     assert_diagnosis(&bed, "HUB_DOWN", "Losing a hub").await;
-    set_outage(&bed, A, false).await;
+    bed.set_outage(A, false).await;
     bed.pass_minutes(1, 5).await;
     await_conditions(&bed, "HUB_DOWN", &[]).await;
     bed.stop().await;
@@ -120,7 +115,7 @@ async fn diagnosis_names_the_other_hub_and_its_command_works() {
 #[tokio::test]
 async fn diagnosis_names_the_blocker_of_a_member_that_has_had_no_check() {
     let bed = AzureBed::with_group(1_000).await;
-    set_outage(&bed, A, true).await;
+    bed.set_outage(A, true).await;
     bed.berth(&format!("evacuate {A} --to {B} --source-lost --reason test")).await;
     bed.within(1, async || !bed.json("migrate status 1").await["blocker"].is_null()).await;
     for id in ids("unit-", 1_000).step_by(100) {
@@ -149,7 +144,7 @@ async fn hub_in_a_failover_is_down() {
         let bed =
             AzureBed::real_time(emulator().edit(|config| config.switches.hub_outage_code = code), 1).await;
         bed.seed_and_assign("unit-", A, 1).await;
-        set_outage(&bed, A, true).await;
+        bed.set_outage(A, true).await;
         bed.pass_minutes(2, 5).await;
         await_conditions(&bed, "HUB_DOWN", &[A]).await;
         assert_diagnosis(&bed, "HUB_DOWN", "Losing a hub").await;
@@ -189,11 +184,11 @@ async fn devices_without_enrollments_empty_no_hub() {
 #[tokio::test]
 async fn failing_dps_has_a_condition_until_it_returns() {
     let bed = AzureBed::with_individuals(1).await;
-    set_outage(&bed, DPS, true).await;
+    bed.set_outage(DPS, true).await;
     bed.hint(ID).await;
     bed.pass_minutes(1, 5).await;
     await_conditions(&bed, "DPS_DOWN", &[SCOPE]).await;
-    set_outage(&bed, DPS, false).await;
+    bed.set_outage(DPS, false).await;
     bed.pass_minutes(2, 5).await;
     await_conditions(&bed, "DPS_DOWN", &[]).await;
 
@@ -221,7 +216,7 @@ async fn throttling_dps_has_no_condition() {
         bed.pass_minutes(1, 15).await;
     }
     // This condition shows that the node has collected them again.
-    set_outage(&bed, A, true).await;
+    bed.set_outage(A, true).await;
     bed.pass_minutes(2, 5).await;
     await_conditions(&bed, "HUB_DOWN", &[A]).await;
     await_conditions(&bed, "DPS_DOWN", &[]).await;

@@ -169,7 +169,8 @@ impl Verifier {
         if check.has_failed_registration && mapping.hub.is_some() {
             readings.dps = readings.dps.max(DpsReading::Recorded);
         }
-        if !readings.is_seen_elsewhere && self.is_stranded(device) {
+        // The device may be at an offline source, which no check reads.
+        if !readings.is_seen_elsewhere && stranded_by(&self.term.directory.newest(), mapping).is_some() {
             readings.movement = Movement::Expected;
         }
         if readings.dps == DpsReading::Assigning {
@@ -201,12 +202,6 @@ impl Verifier {
             verification.retry_after = verification.retry_after.min(Duration::from_millis(lag_left_ms + 1));
         }
         Verification { conclusion: Some((conclusion, check.into_problem(conclusion))), ..verification }
-    }
-
-    /// Returns true if the device may be at an offline source, which no check reads.
-    fn is_stranded(&self, device: &DeviceId) -> bool {
-        let snapshot = self.term.directory.newest();
-        matches!(snapshot.device(device), Ok(Some(mapping)) if stranded_by(&snapshot, &mapping).is_some())
     }
 
     /// Returns the answer that an earlier proof gives if the next check fails.
