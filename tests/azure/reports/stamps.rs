@@ -8,6 +8,7 @@ use berth_proto::v1;
 use berth_proto::v1::{ReportFinding, SweepState};
 use berth_tests::process::eventually;
 
+use crate::app::Answer;
 use crate::bed::helpers::{A, B};
 use crate::bed::{AzureBed, DPS, HUBS, SCOPE, SECOND_DPS, SECOND_SCOPE, SILENT_DPS, emulator, fail, ids};
 
@@ -281,6 +282,32 @@ async fn sweep_retires_no_device_that_a_silent_scope_may_have() {
     bed.finish_sweep().await;
     assert!(bed.are_at(&[moved], Some(HEALTHY)));
     assert_eq!(bed.mapping(&deleted).await.status(), v1::MappingStatus::Unassigned);
+}
+
+/// Starts with a device that has left for the second scope, which is down. An event has listed it.
+async fn with_device_in_a_silent_scope() -> AzureBed {
+    let bed = AzureBed::with_two_swept_devices().await;
+    bed.delete_identities(&["unit-000000".to_owned()], A).await;
+    bed.seed_in_second_scope("unit-", 1).await;
+    bed.clock.advance(Duration::from_secs(300));
+    bed.set_outage(SECOND_DPS, true).await;
+    bed.hint("unit-000000").await;
+    bed
+}
+
+#[tokio::test]
+async fn operator_learns_which_hub_of_a_silent_scope_has_the_device() {
+    let bed = with_device_in_a_silent_scope().await;
+    for line in ["reconcile drift", "reconcile device unit-000000", "reconcile resolve unit-000000 --adopt"] {
+        let (_, output) = bed.try_berth(line).await;
+        assert!(output.contains(HEALTHY) && !output.contains("remove"), "{output}");
+    }
+}
+
+#[tokio::test]
+async fn device_that_is_listed_in_a_silent_scope_gets_a_temporary_answer() {
+    let bed = with_device_in_a_silent_scope().await;
+    assert_eq!(bed.invoke_within("unit-000000", 20).await.answer(), Answer::Temporary);
 }
 
 #[tokio::test]

@@ -17,6 +17,7 @@ use crate::ids::DeviceQuery;
 use crate::node::budget::millis;
 use crate::node::directory::stranded_by;
 use crate::outcome::{FailureCause, Finding, QueryError, QueryResult, Verification};
+use crate::term::drift::list::DriftAspect;
 
 /// Cache time of a conclusion that lacks a reading.
 const INCOMPLETE_TTL: Duration = Duration::from_secs(5);
@@ -133,6 +134,14 @@ impl Verifier {
                     QueryError::temporary("its registry was not read"),
                 ));
             }
+        }
+        // A report does not wait for the hubs of a scope that is down. But a sweep or an event may have read them.
+        if let Some(entry) = self.term.drifts.recorded(&query.device, DriftAspect::Main)
+            && let Some(hub) = entry.drift.theirs.hub.and_then(|name| topology.resolve_hub(&name))
+            && entry.drift.class == DriftClass::Missing
+            && check.unread_scope_hubs.contains(&hub.no)
+        {
+            check.add_presence(&hub.name);
         }
         if check.readings.dps != DpsReading::Absent || check.readings.movement == Movement::Expected {
             return Ok(());

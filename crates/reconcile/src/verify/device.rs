@@ -265,9 +265,9 @@ impl Verifier {
         }
         // A device that moves between the read of DPS and that of its hub looks retired.
         if matches!(verdict, Verdict::Write(assign) if assign.status == Some(Status::Unassigned)) {
-            if self.may_be_in_unread_scope(query, registration, check).await {
+            if let Some(theirs) = self.find_in_unread_scopes(query, registration, check).await {
                 let ours = directory_side(snapshot, mapping);
-                let drift = Drift { class: DriftClass::Missing, ours, theirs: DriftSide::default() };
+                let drift = Drift { class: DriftClass::Missing, ours, theirs };
                 let missing = Finding::Negative { kind: NoHubReason::Missing, drift: Some(drift) };
                 let verification = Verification::new(missing, NEGATIVE_TTL_MS);
                 return Ok(Some(self.record_finding(query, mapping.epoch, verification)));

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use berth_core::reconcile::{DRIFT_TTL_MS, ObservedIdentity, ObservedRegistration, VerifyTrigger};
+use berth_core::reconcile::{DRIFT_TTL_MS, DriftSide, ObservedIdentity, ObservedRegistration, VerifyTrigger};
 use berth_core::{DeviceId, Mapping, RegistrationId, Scope};
 use tokio::time::Instant;
 
@@ -56,13 +56,13 @@ impl Verifier {
         Ok(None)
     }
 
-    /// Returns true if a scope that could not be read may have sent the device to another hub.
-    pub(super) async fn may_be_in_unread_scope(
+    /// Returns `Some` if a scope that could not be read may have sent the device to another hub. It names a hub that has the identity.
+    pub(super) async fn find_in_unread_scopes(
         &self,
         query: &DeviceQuery,
         registration: &ObservedRegistration,
         check: &Check,
-    ) -> bool {
+    ) -> Option<DriftSide> {
         let topology = query.snapshot.topology();
         let deadline = self.term.clock.instant() + SCOPES_WAIT_MAX;
         for hub in check.unread_scope_hubs.iter().filter_map(|no| topology.hub(*no)) {
@@ -70,17 +70,21 @@ impl Verifier {
                 continue;
             }
             let read = self.term.azure.identity(hub, &query.device, Priority::Spare);
-            let may_have_it = match self.term.clock.timeout_at(deadline, read).await {
-                Ok(Ok(identity)) => identity != ObservedIdentity::Missing,
+            match self.term.clock.timeout_at(deadline, read).await {
+                Ok(Ok(ObservedIdentity::Missing)) => {}
+                Ok(Ok(identity)) => {
+                    let status = identity.status();
+                    return Some(DriftSide { hub: status.map(|_| hub.name.clone()), status });
+                }
                 // Another stamp's outage must not hide a deletion. But without a record of its own to compare, a
                 // retirement would outrank an earlier registration in that scope for good.
-                _ => query.purpose == VerifyTrigger::Sweep && registration.is_absent(),
-            };
-            if may_have_it {
-                return true;
+                _ if query.purpose == VerifyTrigger::Sweep && registration.is_absent() => {
+                    return Some(DriftSide::default());
+                }
+                _ => {}
             }
         }
-        false
+        None
     }
 
     /// Returns true if a proof of absence needs this scope, because the device has none and may belong to it.

@@ -101,6 +101,9 @@ impl Api {
                 DriftAspect::StrayIdentity(_) => {
                     "if the device uses that identity, delete its outdated record in DPS first"
                 }
+                _ if entry.drift.class == DriftClass::Missing && entry.drift.theirs.hub.is_some() => {
+                    "a scope that links that hub could not be read, so run `berth doctor`, and then sweep again"
+                }
                 _ => "assign or remove the device, or dismiss the drift",
             };
             let found = describe_azure_side(&entry.drift);
