@@ -74,6 +74,12 @@ pub(super) enum Move {
     LeftBehind,
     /// The cut-over has ended without the device.
     Straggler,
+    /// The same after an evacuation.
+    Evacuated,
+    /// The same, and a planned cut-over has then switched the device from `b` to `c`.
+    EvacuatedAndCutOver,
+    /// The device has arrived at `b`. A rollback has found `b` unreadable, and has mapped the device to `a` at once.
+    RolledBackBlindly,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq)]

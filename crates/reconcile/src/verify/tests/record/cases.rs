@@ -43,7 +43,7 @@ fn is_possible(case: &Case) -> bool {
     }
 }
 
-fn situations() -> [(&'static str, Case); 26] {
+fn situations() -> [(&'static str, Case); 27] {
     let at_a = Case::default;
     let member = |migration| Case { migration, ..at_a() };
     let without_dps = |migration| Case { has_scope: false, mapping: Mapped::ByImport, ..member(migration) };
@@ -55,6 +55,8 @@ fn situations() -> [(&'static str, Case); 26] {
     evacuee.hubs[A].is_offline = true;
     let mut promoted = at_a().azure(Record::Old(A), at_b);
     promoted.add_scope(Record::New(B));
+    let mut emptied = without_dps(Move::Straggler).azure(Record::NotEnrolled, nowhere);
+    emptied.hubs[A].is_offline = true;
     let stranded = |case: Case| {
         let mut case = case.azure(Record::NotEnrolled, [Asleep, Missing, Missing]);
         case.hubs[A].is_offline = true;
@@ -98,8 +100,9 @@ fn situations() -> [(&'static str, Case); 26] {
         ("left behind, arrives late", member(Move::LeftBehind).azure(Record::New(B), at_b)),
         ("straggler", member(Move::Straggler).azure(Record::Unused, nowhere)),
         ("retired with a copy", retired(Move::Straggler).azure(Record::Unused, [Missing, Asleep, Missing])),
-        ("group's sleeper at a lost hub", stranded(member(Move::Straggler))),
-        ("no DPS, at a lost hub", stranded(without_dps(Move::Straggler))),
+        ("group's sleeper at a lost hub", stranded(member(Move::Evacuated))),
+        ("no DPS, at a lost hub", stranded(without_dps(Move::Evacuated))),
+        ("no DPS, deleted after a planned cut-over", emptied),
     ]
 }
 

@@ -7,7 +7,7 @@ use berth_core::{
     Remove, ScopePatch, StageChunk, StampPatch, Status, Tier, TopologyEdit, WaveNo,
 };
 
-use super::case::{A, B, Case, HUBS, Mapped, Move, SCOPES};
+use super::case::{A, B, C, Case, HUBS, Mapped, Move, SCOPES};
 use crate::reconciler::Reconciler;
 
 const END: [MigrationAction; 3] = [
@@ -23,7 +23,10 @@ pub(super) async fn set_up(node: &Reconciler, device: &DeviceId, case: &Case) {
     if let Some(assign) = mapping(device, case) {
         propose(node, Command::Assign(assign)).await.unwrap();
     }
-    migrate(node, device, case.migration).await;
+    migrate(node, device, case.migration, [A, B]).await;
+    if case.migration == Move::EvacuatedAndCutOver {
+        migrate(node, device, Move::Straggler, [B, C]).await;
+    }
     if case.status == Status::Disabled {
         revoke(node, device).await;
     }
@@ -34,9 +37,11 @@ pub(super) async fn clear(node: &Reconciler, device: &DeviceId) {
     let remove = Remove { device: device.clone(), precondition: Precondition::None };
     let _ = propose(node, Command::Remove(remove)).await;
     let forget = [MigrationAction::Forget, MigrationAction::Forget];
-    // The phase decides which of these steps apply.
-    for action in [MigrationAction::Cancel].into_iter().chain(END).chain(forget) {
-        let _ = step(node, action).await;
+    for _ in 0..node.directory.newest().migrations().len() {
+        // The phase decides which of these steps apply.
+        for action in [MigrationAction::Cancel].into_iter().chain(END).chain(forget.clone()) {
+            let _ = step(node, action).await;
+        }
     }
     assert_eq!(node.directory.newest().migrations().iter().count(), 0);
 }
@@ -126,18 +131,26 @@ async fn revoke(node: &Reconciler, device: &DeviceId) {
     propose(node, Command::Assign(assign)).await.unwrap();
 }
 
-async fn migrate(node: &Reconciler, device: &DeviceId, migration: Move) {
-    use MemberEvent::{Arrived, Instructed, Settled};
+async fn migrate(node: &Reconciler, device: &DeviceId, migration: Move, hubs: [usize; 2]) {
+    use MemberEvent::{Arrived, Instructed, Returned, Settled};
+    let is_evacuation = matches!(migration, Move::Evacuation | Move::Evacuated | Move::EvacuatedAndCutOver);
     let (mode, events): (_, &[_]) = match migration {
         Move::None => return,
         Move::Staged => (Mode::Handover, &[]),
         Move::Instructed | Move::LeftBehind => (Mode::Handover, &[Instructed]),
         Move::Arrived => (Mode::Handover, &[Instructed, Arrived, Settled]),
-        Move::Returning => (Mode::Handover, &[Instructed, Arrived]),
-        Move::CutOver | Move::Evacuation | Move::Straggler => (Mode::CutOver, &[Instructed]),
+        Move::Returning | Move::RolledBackBlindly => (Mode::Handover, &[Instructed, Arrived]),
+        Move::CutOver | Move::Evacuation | Move::Straggler | Move::Evacuated | Move::EvacuatedAndCutOver => {
+            (Mode::CutOver, &[Instructed])
+        }
     };
-    propose(node, Command::CreateMigration(spec(mode, migration == Move::Evacuation))).await.unwrap();
-    let [source, target] = [A, B].map(|hub| HUBS[hub].parse().unwrap());
+    let update = |event, evidence| {
+        let members = vec![(device.clone(), node.mapping(device).unwrap().unwrap().epoch)];
+        MigrationAction::UpdateMembers(MemberUpdate { event, evidence, members })
+    };
+    propose(node, Command::CreateMigration(spec(mode, is_evacuation, hubs))).await.unwrap();
+    let [source, target] = hubs.map(|hub| HUBS[hub].parse().unwrap());
+    let target_no = node.directory.newest().topology().hub_named(&target).unwrap().no;
     let chunk = StageChunk { chunk: ChunkNo(0), source, target, members: vec![(device.clone(), WaveNo(0))] };
     step(node, MigrationAction::Stage(chunk)).await.unwrap();
     step(node, MigrationAction::Seal).await.unwrap();
@@ -146,13 +159,16 @@ async fn migrate(node: &Reconciler, device: &DeviceId, migration: Move) {
     }
     step(node, MigrationAction::Start { accepts_no_lever: true }).await.unwrap();
     for &event in events {
-        let members = vec![(device.clone(), node.mapping(device).unwrap().unwrap().epoch)];
-        let update = MemberUpdate { event, evidence: EvidenceSource::Dps, members };
-        step(node, MigrationAction::UpdateMembers(update)).await.unwrap();
+        step(node, update(event, EvidenceSource::Dps)).await.unwrap();
     }
     let last_steps = match migration {
         Move::Returning => vec![MigrationAction::RollBack { at_once: false }],
-        Move::LeftBehind | Move::Straggler => END.to_vec(),
+        Move::RolledBackBlindly => vec![
+            MigrationAction::RollBack { at_once: true },
+            MigrationAction::RecordUnreadable(vec![target_no]),
+            update(Returned, EvidenceSource::Operator),
+        ],
+        Move::LeftBehind | Move::Straggler | Move::Evacuated | Move::EvacuatedAndCutOver => END.to_vec(),
         _ => Vec::new(),
     };
     for action in last_steps {
@@ -160,12 +176,12 @@ async fn migrate(node: &Reconciler, device: &DeviceId, migration: Move) {
     }
 }
 
-fn spec(mode: Mode, is_evacuation: bool) -> Box<MigrationSpec> {
+fn spec(mode: Mode, is_evacuation: bool, [source, target]: [usize; 2]) -> Box<MigrationSpec> {
     Box::new(MigrationSpec {
         name: String::new(),
         mode,
-        population: Population::Selected(Selector { hub: HUBS[A].parse().ok(), ..Selector::default() }),
-        target: Target::Hub(HUBS[B].parse().unwrap()),
+        population: Population::Selected(Selector { hub: HUBS[source].parse().ok(), ..Selector::default() }),
+        target: Target::Hub(HUBS[target].parse().unwrap()),
         waves: vec![WaveSize::Rest],
         routes: Vec::new(),
         traffic: Vec::new(),
@@ -178,9 +194,9 @@ fn spec(mode: Mode, is_evacuation: bool) -> Box<MigrationSpec> {
     })
 }
 
-/// Applies a step to the only migration, if there is one.
+/// Applies a step to the newest migration, if there is one.
 async fn step(node: &Reconciler, action: MigrationAction) -> Result<(), Rejection> {
-    let migration = node.directory.newest().migrations().iter().next().map(|migration| migration.head.no);
+    let migration = node.directory.newest().migrations().iter().next_back().map(|migration| migration.head.no);
     let Some(migration) = migration else { return Ok(()) };
     propose(node, Command::Migration(MigrationStep { migration, expected: None, action })).await.map(drop)
 }
