@@ -7,6 +7,7 @@
 
 mod conflict;
 mod enrollment;
+mod lost;
 mod member;
 mod memo;
 mod next;

@@ -32,6 +32,7 @@ use self::chunk_index::{ChunkIndex, maintain_index};
 use self::mover::Mover;
 use self::nudges::NudgeTasks;
 use self::start_limits::StartLimiter;
+use crate::member::hubs::probe_rollbacks;
 use crate::members::active_migrations;
 use crate::moves::Moves;
 
@@ -54,6 +55,7 @@ pub async fn move_members(moves: Arc<Moves>) {
         "member-index",
         Task::restartable(shared, |(directory, clock, index)| maintain_index(directory, clock, index)),
     );
+    tasks.spawn("rollback-probes", Task::restartable(Arc::clone(&moves), probe_rollbacks));
     loop {
         // The worker for `None` only reports that members without a scope are blocked.
         for scope in term.directory.newest().topology().scopes().map(|scope| Some(scope.no)).chain([None]) {

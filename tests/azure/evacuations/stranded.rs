@@ -173,3 +173,75 @@ async fn diagnosis_names_the_evacuation() {
     }
     bed.stop().await;
 }
+
+#[tokio::test]
+async fn answers_stay_temporary_after_a_further_cut_over() {
+    let bed = after_evacuation().await;
+    bed.berth(&format!("scope update {SCOPE} --linked-hub {A} --linked-hub {B} --linked-hub {THIRD}")).await;
+    bed.berth(&format!("migrate create {} --to {THIRD} --cut-over", DEVICES.join(" "))).await;
+    bed.berth("migrate start 2 --accept-no-lever").await;
+    bed.pass_minutes(1, 20).await;
+    bed.berth("migrate complete 2 --stragglers 3").await;
+    bed.within(5, async || bed.node.directory().newest().migrations().open().next().is_none()).await;
+    assert!(bed.are_at(&DEVICES.map(str::to_owned), Some(THIRD)));
+    assert_eq!(answers(&bed).await, [Answer::Temporary; 3]);
+    bed.stop().await;
+}
+
+/// Starts with a device without DPS that a planned cut-over has switched to the second hub, where it has its only identity.
+async fn after_planned_switch() -> AzureBed {
+    let bed = AzureBed::realistic().await;
+    bed.create_identities(&[FIXED.to_owned()], B).await;
+    bed.berth(&format!("device assign {FIXED} --hub {A} --create")).await;
+    bed.berth(&format!("migrate create {FIXED} --to {B} --cut-over")).await;
+    bed.berth("migrate start 1 --accept-no-lever").await;
+    bed.pass_minutes(2, 60).await;
+    bed
+}
+
+#[tokio::test]
+async fn deletion_is_final_after_a_planned_cut_over_from_an_offline_hub() {
+    let bed = after_planned_switch().await;
+    bed.berth("migrate complete 1").await;
+    bed.reach(MigrationPhase::Completed).await;
+    bed.berth(&format!("hub offline {A}")).await;
+    bed.delete_identities(&[FIXED.to_owned()], B).await;
+    assert_eq!(bed.invoke_within(FIXED, 30).await.answer(), Answer::NotFound);
+    bed.stop().await;
+}
+
+/// Rolls back at once, marks the target offline, and calls the device.
+async fn answer_after_rollback(bed: AzureBed) -> Answer {
+    bed.berth("migrate rollback 1 --now").await;
+    let has_probed =
+        || bed.node.directory().newest().migrations().iter().all(|m| m.head.unreadable_hubs.is_some());
+    bed.within(1, async || has_probed()).await;
+    bed.berth(&format!("hub offline {B}")).await;
+    bed.pass_minutes(2, 60).await;
+    let answer = bed.invoke_within(FIXED, 30).await.answer();
+    bed.stop().await;
+    answer
+}
+
+#[tokio::test]
+async fn rollback_from_a_lost_target_leaves_the_answer_temporary() {
+    let bed = after_planned_switch().await;
+    bed.set_outage(B, true).await;
+    assert_eq!(answer_after_rollback(bed).await, Answer::Temporary);
+}
+
+#[tokio::test]
+async fn rollback_from_a_working_target_leaves_a_deletion_final() {
+    let bed = after_planned_switch().await;
+    bed.delete_identities(&[FIXED.to_owned()], B).await;
+    assert_eq!(answer_after_rollback(bed).await, Answer::NotFound);
+}
+
+#[tokio::test]
+async fn diagnosis_advises_no_identity_that_exists() {
+    let bed = after_evacuation().await;
+    bed.create_identities(&[FIXED.to_owned()], B).await;
+    let diagnosis = bed.json(&format!("reconcile device {FIXED}")).await["diagnosis"].to_string();
+    assert!(diagnosis.contains("new host name") && !diagnosis.contains("an identity"), "{diagnosis}");
+    bed.stop().await;
+}

@@ -1,17 +1,25 @@
 //! The health of the hubs that a migration depends on.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::time::Duration;
 
 use berth_core::hop::Health;
 use berth_core::member_check::{KnownHub, KnownHubs, MoveDirection};
 use berth_core::migration::{Migration, Phase, UNREADABLE_HUBS_MAX};
 use berth_core::risk::{Risk, RiskKind};
-use berth_core::{Command, Hub, HubName, MigrationAction, MigrationNo, MigrationStep, PlaceState, Topology};
+use berth_core::{
+    Command, Hub, HubName, HubNo, MigrationAction, MigrationNo, MigrationStep, PlaceState, Topology,
+};
 use berth_io::shell;
 use berth_reconcile::{Leader, feature_level};
 use futures_util::{StreamExt, stream};
 
+use crate::moves::Moves;
+
+const ROLLBACK_CHECK_INTERVAL: Duration = Duration::from_millis(500);
+/// A later probe would not show the state in which the rollback has found its hubs.
+const ROLLBACK_PROBED_FOR_MS: u64 = 60_000;
 /// Maximum concurrent probes.
 pub const PROBES_MAX: usize = 16;
 
@@ -29,8 +37,8 @@ pub async fn probe_hubs(leader: &Leader, no: MigrationNo) -> KnownHubs {
     }
     let hubs = Vec::from_iter(numbers.into_iter().filter_map(|no| topology.hub(no)));
     let is_starting = migration.head.unreadable_hubs.is_none() && feature_level(&snapshot) >= 8;
-    let probes =
-        hubs.iter().map(|hub| probe(leader, hub, is_starting && migration.spec.declares_lost(topology, hub)));
+    let may_be_lost = |hub| migration.spec.declares_lost(topology, hub) || migration.has_switched_back();
+    let probes = hubs.iter().map(|hub| probe(leader, hub, is_starting && may_be_lost(hub)));
     stream::iter(Vec::from_iter(probes)).buffer_unordered(PROBES_MAX).count().await;
     if is_starting {
         record_unreadable_hubs(leader, migration, &hubs).await;
@@ -45,8 +53,34 @@ pub async fn probe_hubs(leader: &Leader, no: MigrationNo) -> KnownHubs {
     Arc::new(known)
 }
 
+/// Records which hubs each rollback finds unreadable, if it switches lookups. Never returns.
+///
+/// Such a hub counts as lost. The members' workers record only for devices with DPS, and only while the rollback lasts.
+pub async fn probe_rollbacks(moves: Arc<Moves>) {
+    let leader = &moves.leader;
+    loop {
+        leader.term.clock.idle(ROLLBACK_CHECK_INTERVAL).await;
+        let snapshot = leader.term.directory.newest();
+        let now_ms = leader.term.clock.now_ms();
+        for migration in snapshot.migrations().iter() {
+            let is_unrecorded = migration.has_switched_back() && migration.head.unreadable_hubs.is_none();
+            if !is_unrecorded
+                || !migration.is_recent(now_ms, ROLLBACK_PROBED_FOR_MS)
+                || feature_level(&snapshot) < 8
+            {
+                continue;
+            }
+            let numbers = BTreeSet::from_iter(migration.hub_pairs().flat_map(<[HubNo; 2]>::from));
+            let hubs = Vec::from_iter(numbers.into_iter().filter_map(|no| snapshot.topology().hub(no)));
+            let probes = Vec::from_iter(hubs.iter().map(|hub| probe(leader, hub, true)));
+            stream::iter(probes).buffer_unordered(PROBES_MAX).count().await;
+            record_unreadable_hubs(leader, migration, &hubs).await;
+        }
+    }
+}
+
 async fn probe(leader: &Leader, hub: &Hub, is_just_lost: bool) {
-    // A probe from before the outage would make the evacuation look like a rehearsal.
+    // A probe from before the outage would make an evacuation look like a rehearsal, and a rollback look planned.
     if is_just_lost && leader.health.is_readable(hub.no) {
         leader.health.probe(hub).await;
     } else {
@@ -60,12 +94,15 @@ async fn record_unreadable_hubs(leader: &Leader, migration: &Migration, probed: 
     let unreadable =
         Vec::from_iter(probed.iter().map(|hub| hub.no).filter(|no| !leader.health.is_readable(*no)));
     // Without a record, every hub counts as unreadable. But only a record can show that a lost source has returned.
-    let is_implied = unreadable.len() == probed.len() && !migration.spec.is_source_lost;
+    let is_implied =
+        unreadable.len() == probed.len() && !migration.spec.is_source_lost && !migration.has_switched_back();
     if probed.is_empty() || is_implied || unreadable.len() > UNREADABLE_HUBS_MAX {
         return;
     }
     let action = MigrationAction::RecordUnreadable(unreadable);
-    let step = MigrationStep { migration: head.no, expected: Some(head.revision), action };
+    // A rollback clears the record, so the probes of the move before it must not be stored afterwards.
+    let expected = (!head.phase.is_undone()).then_some(head.revision);
+    let step = MigrationStep { migration: head.no, expected, action };
     // The worker's next round repeats a proposal that fails.
     let _ = leader.term.propose("", Command::Migration(step)).await;
 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use berth_core::member_check::{Hindrance, MoveState};
-use berth_core::migration::{MoveKind, Phase};
+use berth_core::migration::MoveKind;
 use berth_core::reconcile::DriftSide;
 use berth_core::{DeviceId, Epoch, HubNo, Mapping, MigrationNo, RegistrationId, Scope, Status};
 use berth_store::machine::Snapshot;
@@ -78,29 +78,19 @@ pub fn is_awaited_at(snapshot: &Snapshot, device: &DeviceId, mapping: &Mapping, 
     })
 }
 
-/// Returns the completed cut-over that may have left the device at a hub that is now offline.
-///
-/// A member that has settled leaves no outcome, so any cut-over from such a hub to the mapped one counts.
+/// See [`berth_core::migration::Migrations::stranded_by`].
 pub fn stranded_by(snapshot: &Snapshot, mapping: &Mapping) -> Option<MigrationNo> {
-    if !mapping.is_unconfirmed() {
-        return None;
-    }
-    let topology = snapshot.topology();
-    let is_offline = |no| topology.hub(no).is_some_and(|hub| topology.is_offline(hub));
-    let cut_over = snapshot.migrations().iter().find(|migration| {
-        migration.has_switched_lookups()
-            && matches!(migration.head.phase, Phase::Completing | Phase::Completed)
-            && migration.hub_pairs().any(|(source, target)| mapping.hub == Some(target) && is_offline(source))
-    });
-    cut_over.map(|migration| migration.head.no)
+    snapshot.migrations().stranded_by(snapshot.topology(), mapping)
 }
 
-/// Returns true if an open or completed cut-over may have left the device at a hub that is now offline.
+/// Returns true if the device may still be at a lost hub, or at the offline source of its open cut-over.
 pub fn may_be_at_offline_source(snapshot: &Snapshot, mapping: &Mapping) -> bool {
-    let Some(member) = mapping.member else { return stranded_by(snapshot, mapping).is_some() };
     let topology = snapshot.topology();
-    let is_on_its_way = mapping.is_switched() && mapping.hub == Some(member.target) && !member.is_settled;
-    is_on_its_way && topology.hub(member.source).is_some_and(|hub| topology.is_offline(hub))
+    let has_offline_source = mapping.member.is_some_and(|member| {
+        let is_on_its_way = mapping.is_switched() && mapping.hub == Some(member.target) && !member.is_settled;
+        is_on_its_way && topology.hub(member.source).is_some_and(|hub| topology.is_offline(hub))
+    });
+    has_offline_source || stranded_by(snapshot, mapping).is_some()
 }
 
 /// Returns true if the device is not at its mapped hub yet, and its migration keeps checking it.
