@@ -1,7 +1,7 @@
 //! Client errors, and the classification of failed attempts for retries.
 
 use berth_core::counted;
-use berth_proto::error::ApiError;
+use berth_proto::error::{ApiError, doubt_from_details};
 use tonic::{Code, Status};
 
 /// Marks a TLS failure in an [`Error`], where a new variant or field would break exhaustive matches.
@@ -162,6 +162,8 @@ pub(crate) struct AttemptError {
     pub(crate) unreachable: bool,
     /// The attempt timed out without a response.
     pub(crate) timed_out: bool,
+    /// Why a device may work, although the lookup has found no hub for it.
+    pub(crate) doubt: Option<Box<str>>,
 }
 
 impl AttemptError {
@@ -170,7 +172,14 @@ impl AttemptError {
             let code = Code::Unauthenticated;
             let reason =
                 ApiError::Foreign { code, message: format!("{TLS_FAILURE_PREFIX}{address}: {cause}") };
-            return Self { code, reason, retry: RetryClass::OtherNode, unreachable: true, timed_out: false };
+            return Self {
+                code,
+                reason,
+                retry: RetryClass::OtherNode,
+                unreachable: true,
+                timed_out: false,
+                doubt: None,
+            };
         }
         let code = code_of(status);
         let reason = match ApiError::from(status) {
@@ -212,7 +221,11 @@ impl AttemptError {
         // tonic reports its own timeout as CANCELLED.
         let timed_out = !not_connected
             && matches!(reason, ApiError::Foreign { code: Code::DeadlineExceeded | Code::Cancelled, .. });
-        Self { code, reason, retry, unreachable, timed_out }
+        let doubt = match reason {
+            ApiError::NoHub { .. } => doubt_from_details(status.details()).map(String::into_boxed_str),
+            _ => None,
+        };
+        Self { code, reason, retry, unreachable, timed_out, doubt }
     }
 
     /// The client has rejected a node's answer, or the node itself.
@@ -223,6 +236,7 @@ impl AttemptError {
             retry: RetryClass::OtherNode,
             unreachable: false,
             timed_out: false,
+            doubt: None,
         }
     }
 

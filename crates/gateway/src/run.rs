@@ -143,7 +143,7 @@ impl Gateway {
         berth_edge::open_files::raise_limit();
         let Loaded { certificate, metrics, entra, policies, hubs, client, options } =
             Loaded::new(&config).await?;
-        let resolver = Resolver::new(client, options)?;
+        let resolver = Resolver::new(client, options)?.with_stored_statuses();
         let strict_resolver = resolver.with_last_resort(Source::Linearizable);
         metrics.register_resolver(resolver.clone());
         let (calls, http) = (bind(config.listen)?, bind(config.http_listen)?);

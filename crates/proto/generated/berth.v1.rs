@@ -4964,7 +4964,8 @@ pub mod lookup_service_client {
         /// waiting. It fails with FAILED_PRECONDITION if DPS has the device but the directory may not adopt it.
         ///
         /// If a known device has a scope and its status allows no calls, a linearizable lookup verifies the status with Azure,
-        /// unless it was verified recently. If verification fails, the stored status applies.
+        /// unless it was verified recently. If verification fails, the stored status applies. Where Follow returns a temporary
+        /// error instead, the ErrorInfo has the metadata key `unverified`, with the cause.
         /// buf:lint:ignore RPC_REQUEST_RESPONSE_UNIQUE
         pub async fn lookup(
             &mut self,
@@ -5121,7 +5122,8 @@ pub mod lookup_service_server {
         /// waiting. It fails with FAILED_PRECONDITION if DPS has the device but the directory may not adopt it.
         ///
         /// If a known device has a scope and its status allows no calls, a linearizable lookup verifies the status with Azure,
-        /// unless it was verified recently. If verification fails, the stored status applies.
+        /// unless it was verified recently. If verification fails, the stored status applies. Where Follow returns a temporary
+        /// error instead, the ErrorInfo has the metadata key `unverified`, with the cause.
         /// buf:lint:ignore RPC_REQUEST_RESPONSE_UNIQUE
         async fn lookup(
             &self,
@@ -5542,10 +5544,10 @@ pub struct ReconcileDeviceResponse {
     /// Drift between Azure and the directory, if any.
     #[prost(message, optional, tag = "5")]
     pub drift: ::core::option::Option<DriftRecord>,
-    /// Reason that verification failed, or the error of a failed registration. At most 256 bytes.
+    /// Reason that verification failed or has not decided, or the error of a failed registration. At most 256 bytes.
     #[prost(string, tag = "6")]
     pub problem: ::prost::alloc::string::String,
-    /// Time for which this result is reused for reports about the device. Unset if it is not cached.
+    /// Time until another check is useful. Unset if the result is not cached.
     #[prost(message, optional, tag = "7")]
     pub again_after: ::core::option::Option<::prost_types::Duration>,
     /// Other drift of this device that was rechecked, such as a disabled enrollment or identities on other hubs.
@@ -6212,6 +6214,9 @@ pub mod reconcile_service_client {
         /// Checks one device against Azure within the budgets, ignoring cached results. For an unknown device, the leader
         /// searches every scope that has a service host and adopts the device if DPS has assigned it a hub. Fails with
         /// NOT_FOUND if neither side knows the device. Safe to retry.
+        ///
+        /// If the hub has just lost the device, the result is NEGATIVE and MISSING. The leader takes a second reading soon after
+        /// `again_after`, and then follows or retires the device. Until then, a repeated call reads nothing.
         pub async fn reconcile_device(
             &mut self,
             request: impl tonic::IntoRequest<super::ReconcileDeviceRequest>,
@@ -6464,6 +6469,9 @@ pub mod reconcile_service_server {
         /// Checks one device against Azure within the budgets, ignoring cached results. For an unknown device, the leader
         /// searches every scope that has a service host and adopts the device if DPS has assigned it a hub. Fails with
         /// NOT_FOUND if neither side knows the device. Safe to retry.
+        ///
+        /// If the hub has just lost the device, the result is NEGATIVE and MISSING. The leader takes a second reading soon after
+        /// `again_after`, and then follows or retires the device. Until then, a repeated call reads nothing.
         async fn reconcile_device(
             &self,
             request: tonic::Request<super::ReconcileDeviceRequest>,
@@ -7492,8 +7500,8 @@ pub enum ErrorReason {
     /// reprovision the device.
     /// Status: FAILED_PRECONDITION.
     DeviceMissing = 25,
-    /// Berth could not call Azure for an unknown device or for a repair. Retry after the delay in the error. If the error
-    /// persists, check the scope's service host and credential.
+    /// Berth could not call Azure for an unknown device or for a repair, or a device without a stored hub may work. Retry
+    /// after the delay in the error. If the error persists, run `berth reconcile device` and `berth doctor`.
     /// Status: UNAVAILABLE.
     DeviceUnverified = 26,
     /// DPS has the device, but Berth cannot or may not add it to the directory. Retrying does not help. Fix the drift

@@ -13,7 +13,7 @@ use tonic::Code;
 
 use crate::v1::{DriftClass, NegativeKind};
 
-pub use status::{from_status_bytes, rejection_reason, token_from_details};
+pub use status::{doubt_from_details, from_status_bytes, rejection_reason, token_from_details};
 
 /// The domain of every [`google.rpc.ErrorInfo`](tonic_types::ErrorInfo) that Berth sends.
 pub const ERROR_DOMAIN: &str = "berth.dev";

@@ -5,6 +5,7 @@ mod token;
 
 use std::time::Duration;
 
+use berth_proto::error::ApiError;
 use berth_proto::follow::{CALLS_MAX, DEFAULT_DELAY, is_misplaced, scale_delay};
 use berth_proto::v1;
 use futures_util::future::BoxFuture;
@@ -286,6 +287,12 @@ impl Resolver {
     async fn resolve_again(&self, device_id: &str, deadline: Instant) -> Result<Resolved, ResolveError> {
         loop {
             match self.resolve_when_assigned(device_id, deadline).await {
+                // The cluster has answered. Its doubt about the device can last for days, so the app must not wait.
+                Err(ResolveError::Failed(error))
+                    if matches!(error.api_error(), Some(ApiError::Unverified { .. })) =>
+                {
+                    return Err(error.into());
+                }
                 Err(ResolveError::Failed(error))
                     if error.is_unavailable() && Instant::now() + DEFAULT_DELAY < deadline =>
                 {

@@ -22,6 +22,8 @@ const REPORTED_VIOLATIONS_MAX: usize = 16;
 
 /// Metadata key of the read token.
 const TOKEN_KEY: &str = "token";
+/// Metadata key of the reason why a device may work, although its stored status has no hub.
+const DOUBT_KEY: &str = "unverified";
 
 impl From<ApiError> for Status {
     fn from(error: ApiError) -> Self {
@@ -31,10 +33,19 @@ impl From<ApiError> for Status {
 
 /// Extracts the read token, if any, from the details of a status or an item error.
 pub fn token_from_details(details: &[u8]) -> Option<ReadToken> {
+    ReadToken::from_text(&metadata_value(details, TOKEN_KEY)?).ok()
+}
+
+/// Extracts the doubt about a stored status, if any. See [`ApiError::into_status_with_doubt`].
+pub fn doubt_from_details(details: &[u8]) -> Option<String> {
+    metadata_value(details, DOUBT_KEY)
+}
+
+fn metadata_value(details: &[u8], key: &str) -> Option<String> {
     let status = Status::with_details(Code::Unknown, "", Bytes::copy_from_slice(details));
     let details = status.check_error_details().ok()?;
     let info = details.error_info().filter(|info| info.domain == ERROR_DOMAIN)?;
-    ReadToken::from_text(info.metadata.get(TOKEN_KEY)?).ok()
+    info.metadata.get(key).cloned()
 }
 
 impl From<Status> for ApiError {
@@ -106,6 +117,11 @@ impl ApiError {
     ///
     /// The token keeps reads monotonic: a caller that saw "no hub" must not see an older hub afterwards.
     pub fn into_status(self, read_at: Option<ReadToken>) -> Status {
+        self.into_status_with_doubt(read_at, None)
+    }
+
+    /// Like [`Self::into_status`]. `doubt` is the temporary error that `Follow` returns instead of this one.
+    pub fn into_status_with_doubt(self, read_at: Option<ReadToken>, doubt: Option<&Self>) -> Status {
         let (code, reason) = classify(&self);
         let message = truncate_message(match &self {
             Self::Foreign { message, .. } if reason != ErrorReason::Unspecified => message.clone(),
@@ -118,6 +134,13 @@ impl ApiError {
         variants::write(&self, &mut metadata);
         let mut entries = metadata.to_map();
         entries.extend(read_at.map(|token| (TOKEN_KEY.to_owned(), token.to_text())));
+        if let Some(doubt) = doubt {
+            let problem = match doubt {
+                Self::Unverified { problem, .. } => problem.clone(),
+                _ => doubt.to_string(),
+            };
+            entries.insert(DOUBT_KEY.to_owned(), truncate_text(problem));
+        }
         let mut details = ErrorDetails::with_error_info(reason_text(reason), ERROR_DOMAIN, entries);
         add_standard_details(&mut details, &self, &metadata, &message);
         if let Some(after) = self.retry_after() {

@@ -14,6 +14,7 @@ use berth_store::machine::Snapshot;
 use tonic::{Request, Status};
 
 use super::Api;
+use super::lookup::LookupError;
 
 /// The fields common to all write requests.
 #[derive(Debug, Clone)]
@@ -85,7 +86,8 @@ impl Api {
 
     /// Converts a lookup error to a status. If the error describes directory state, the status carries a
     /// token for the latest local revision, which is at least the revision that was read.
-    pub(super) fn lookup_status(&self, error: ApiError) -> Status {
+    pub(super) fn lookup_status(&self, failure: impl Into<LookupError>) -> Status {
+        let LookupError { error, doubt } = failure.into();
         let describes_state = matches!(
             error,
             ApiError::NoHub { .. }
@@ -97,7 +99,7 @@ impl Api {
         );
         let newest = self.directory.newest();
         let read_at = self.directory.token(&newest, newest.revision()).filter(|_| describes_state);
-        error.into_status(read_at)
+        error.into_status_with_doubt(read_at, doubt.as_deref())
     }
 
     /// Builds the response header of a write. Only the leader writes, so the age is zero.

@@ -17,7 +17,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use self::operation::Operation;
 use super::Api;
-use super::lookup::{OnDoubt, lookup_result};
+use super::lookup::lookup_result;
 use super::names::{self, DeviceKey};
 
 /// The handlers of `FollowService`.
@@ -118,7 +118,8 @@ impl Api {
 
     async fn current_hub(&self, device: &str) -> Result<LookupResult, ApiError> {
         let request = LookupRequest { device: Some(Device::DeviceId(device.to_owned())), consistency: None };
-        match self.look_up(request, OnDoubt::Fail, |_, _| ()).await?.result {
+        let response = self.look_up(request, |_, _| ()).await;
+        match response.map_err(|failure| failure.doubt.map_or(failure.error, |doubt| *doubt))?.result {
             Some(lookup_response::Result::Found(found)) => Ok(found),
             _ => Err(ApiError::NoQuorum { cause: "the lookup was not confirmed".to_owned() }),
         }

@@ -31,7 +31,6 @@ use tonic::{Code, Request, Response, Status, Streaming};
 use tracing::{Instrument as _, Span};
 
 pub(super) use packing::decode_batch;
-pub(super) use read_through::OnDoubt;
 
 use super::Api;
 use super::moves::current_move;
@@ -42,13 +41,27 @@ const STREAM_IN_FLIGHT_MAX: usize = 256;
 
 type LookupResponses = Pin<Box<dyn Stream<Item = Result<LookupStreamResponse, Status>> + Send>>;
 
+/// The error of a single lookup.
+pub(super) struct LookupError {
+    pub(super) error: ApiError,
+    /// Set if `error` is a stored status, and the device may work all the same. `Follow` returns this temporary error
+    /// instead. `Lookup` only marks its own, because a gateway searches the hubs after a stored status.
+    pub(super) doubt: Option<Box<ApiError>>,
+}
+
+impl From<ApiError> for LookupError {
+    fn from(error: ApiError) -> Self {
+        Self { error, doubt: None }
+    }
+}
+
 /// The handlers of `LookupService`.
 impl Api {
     pub(super) async fn lookup(
         &self,
         request: Request<LookupRequest>,
     ) -> Result<Response<LookupResponse>, Status> {
-        let response = self.look_up(request.into_inner(), OnDoubt::Answer, |_, _| ()).await;
+        let response = self.look_up(request.into_inner(), |_, _| ()).await;
         response.map(Response::new).map_err(|error| self.lookup_status(error))
     }
 
@@ -128,10 +141,9 @@ impl Api {
     pub(super) async fn look_up(
         &self,
         request: LookupRequest,
-        on_doubt: OnDoubt,
         on_found: impl FnOnce(&Snapshot, &Mapping),
-    ) -> Result<LookupResponse, ApiError> {
-        let response = self.find_hub(request, on_doubt, on_found).await;
+    ) -> Result<LookupResponse, LookupError> {
+        let response = self.find_hub(request, on_found).await;
         if let Some(outcome) = lookup_outcome(&response) {
             self.directory.work().record_lookups(outcome, 1);
         }
@@ -141,9 +153,8 @@ impl Api {
     async fn find_hub(
         &self,
         request: LookupRequest,
-        on_doubt: OnDoubt,
         on_found: impl FnOnce(&Snapshot, &Mapping),
-    ) -> Result<LookupResponse, ApiError> {
+    ) -> Result<LookupResponse, LookupError> {
         let key = match &request.device {
             Some(Device::DeviceId(id)) => {
                 call_log::note_device(id);
@@ -154,15 +165,18 @@ impl Api {
                 DeviceKey::registration(registration)?
             }
             None => {
-                return Err(ApiError::invalid("device_id", "is missing; name a device or a registration"));
+                return Err(
+                    ApiError::invalid("device_id", "is missing; name a device or a registration").into()
+                );
             }
         };
         let consistency = Consistency::from_message(request.consistency.as_ref())?;
         let (mut fresh, mut entry) = self.directory.find(consistency, |snapshot| key.find(snapshot)).await?;
         let is_confirmed = consistency == Consistency::Linearizable;
+        let mut doubt = None;
         if is_confirmed && names::negative(entry.mapping.as_ref()).is_some() {
             // Boxing this rare path keeps the future of every other lookup small.
-            (fresh, entry) = Box::pin(self.consult_azure(&key, fresh, entry, on_doubt)).await?;
+            (fresh, entry, doubt) = Box::pin(self.consult_azure(&key, fresh, entry)).await?;
         }
         let result = match (names::negative(entry.mapping.as_ref()), entry.mapping.as_ref()) {
             (None, Some(mapping)) => {
@@ -174,11 +188,12 @@ impl Api {
             (negative, mapping) if !is_confirmed => {
                 UnaryResult::Negative(negative_message(negative, mapping, false))
             }
-            (_, None) if matches!(key, DeviceKey::Registration { .. }) => return Err(key.unknown()),
+            (_, None) if matches!(key, DeviceKey::Registration { .. }) => return Err(key.unknown().into()),
             (negative, mapping) => {
                 let ((kind, remember_for), epoch) =
                     (negative.unwrap_or_default(), mapping.map_or(0, |m| m.epoch.0));
-                return Err(ApiError::NoHub { device: entry.name, kind, epoch, remember_for });
+                let error = ApiError::NoHub { device: entry.name, kind, epoch, remember_for };
+                return Err(LookupError { error, doubt });
             }
         };
         Ok(LookupResponse { header: Some(self.header(&fresh)), result: Some(result) })
@@ -190,10 +205,10 @@ impl Api {
         gate: Option<&LookupLimit>,
     ) -> LookupStreamResponse {
         let lookup = match gate.map(LookupLimit::try_acquire).transpose() {
-            Ok(_permit) => self.look_up(message.lookup.unwrap_or_default(), OnDoubt::Answer, |_, _| ()).await,
-            Err(full) => Err(full),
+            Ok(_permit) => self.look_up(message.lookup.unwrap_or_default(), |_, _| ()).await,
+            Err(full) => Err(full.into()),
         };
-        tracing::debug!(target: call_log::TARGET, error = lookup.as_ref().err().map(ApiError::reason), "item");
+        tracing::debug!(target: call_log::TARGET, error = lookup.as_ref().err().map(|failure| failure.error.reason()), "item");
         let result = match lookup {
             Ok(response) => StreamResult::Answer(response),
             Err(error) => StreamResult::Error(self.lookup_status(error).into()),
@@ -203,8 +218,8 @@ impl Api {
 }
 
 /// Classifies a lookup for the metrics. Returns `None` if the node could not serve it.
-fn lookup_outcome(response: &Result<LookupResponse, ApiError>) -> Option<LookupOutcome> {
-    match response {
+fn lookup_outcome(response: &Result<LookupResponse, LookupError>) -> Option<LookupOutcome> {
+    match response.as_ref().map_err(|failure| &failure.error) {
         Ok(response) => match response.result.as_ref()? {
             UnaryResult::Found(_) => Some(LookupOutcome::Hit),
             UnaryResult::Negative(negative) => Some(negative_outcome(negative.kind())),

@@ -9,7 +9,6 @@ use tonic::{Request, Response, Status};
 
 use super::Api;
 use super::common::request_actor;
-use super::lookup::OnDoubt;
 
 /// The handlers of `RoutingService`.
 impl Api {
@@ -18,7 +17,7 @@ impl Api {
         request: Request<v1::LookupRequest>,
     ) -> Result<Response<v1::LookupWithRoutingResponse>, Status> {
         let mut endpoints = berth_core::Routing::new();
-        let lookup = self.look_up(request.into_inner(), OnDoubt::Answer, |snapshot, mapping| {
+        let lookup = self.look_up(request.into_inner(), |snapshot, mapping| {
             if let Some(hub) = mapping.hub.and_then(|no| snapshot.topology().hub(no)) {
                 endpoints = berth_core::redact_routing(&hub.routing);
             }

@@ -204,7 +204,7 @@ mod tests {
             Failure::Denied => (RetryClass::Final, false, foreign(Code::PermissionDenied)),
             Failure::IdExpired => (RetryClass::RequestId, false, ApiError::invalid("request_id", "is old")),
         };
-        AttemptError { code: Code::Unavailable, reason, retry, unreachable, timed_out: false }
+        AttemptError { code: Code::Unavailable, reason, retry, unreachable, timed_out: false, doubt: None }
     }
 
     /// Returns true if a call that ends after `failures` reports an unknown outcome.

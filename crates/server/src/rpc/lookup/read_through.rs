@@ -15,35 +15,16 @@ use crate::rpc::names::{DeviceEntry, DeviceKey};
 /// Retry delay if the leader changed during a read-through.
 const LEADER_CHANGE_RETRY: Duration = Duration::from_secs(1);
 
-/// What a lookup does if a device without a usable hub may work all the same.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(in crate::rpc) enum OnDoubt {
-    /// Answer from the mapping. A gateway then searches the hubs itself.
-    Answer,
-    /// Fail with a temporary error.
-    Fail,
-}
-
-impl OnDoubt {
-    /// Handles the error of a recheck. Returns false if the mapping applies.
-    fn handle(self, error: ApiError, mapping: &Mapping) -> Result<bool, ApiError> {
-        let is_assigning = matches!(error, ApiError::NoHub { .. });
-        let is_in_doubt = matches!(error, ApiError::Unverified { .. }) || mapping.hub.is_none();
-        if is_assigning || (is_in_doubt && self == Self::Fail) { Err(error) } else { Ok(false) }
-    }
-}
-
 impl Api {
     /// Consults Azure, if allowed, after a linearizable lookup found no usable hub. An unknown device
     /// triggers a read-through, and a device with a negative status is verified again. Returns the device's
-    /// updated entry.
+    /// updated entry, and the doubt about a negative status that it still has.
     pub(super) async fn consult_azure(
         &self,
         key: &DeviceKey,
         fresh: FreshSnapshot,
         entry: DeviceEntry,
-        on_doubt: OnDoubt,
-    ) -> Result<(FreshSnapshot, DeviceEntry), ApiError> {
+    ) -> Result<(FreshSnapshot, DeviceEntry, Option<Box<ApiError>>), ApiError> {
         let may_have_changed = match (key, &entry.mapping) {
             (DeviceKey::Device(device), None) if berth_reconcile::reads_through(&fresh.snapshot) => {
                 self.read_through(device, fresh.role).await?;
@@ -53,15 +34,21 @@ impl Api {
             (_, Some(mapping)) => {
                 let is_served = berth_reconcile::served_scope(&fresh.snapshot, mapping).is_ok();
                 if is_served && let Ok(device) = DeviceId::parse(&entry.name) {
-                    let result = self.recheck(&device, mapping.epoch, fresh.role).await;
-                    result.or_else(|error| on_doubt.handle(error, mapping))?
+                    match self.recheck(&device, mapping.epoch, fresh.role).await {
+                        Ok(may_have_changed) => may_have_changed,
+                        Err(assigning @ ApiError::NoHub { .. }) => return Err(assigning),
+                        Err(error) if is_doubt(&error, mapping) => {
+                            return Ok((fresh, entry, Some(Box::new(error))));
+                        }
+                        Err(_) => false,
+                    }
                 } else {
                     false
                 }
             }
         };
         if !may_have_changed {
-            return Ok((fresh, entry));
+            return Ok((fresh, entry, None));
         }
         let was_unknown = entry.mapping.is_none();
         let (fresh, entry) =
@@ -74,7 +61,7 @@ impl Api {
                 retry_after: LEADER_CHANGE_RETRY,
             });
         }
-        Ok((fresh, entry))
+        Ok((fresh, entry, None))
     }
 
     /// Asks the leader to query DPS for an unknown device. On success, the caller must read the directory
@@ -98,6 +85,12 @@ impl Api {
         let call = peer::ForwardRequest { call: Some(peer::forward_request::Call::Verify(verify)) };
         self.reconciler.forward(call).await.map(|_| true)
     }
+}
+
+/// A retirement stays final if the leader cannot be asked, because dead devices far outnumber returning ones.
+/// Nothing has shown that a device without a hub is gone.
+fn is_doubt(error: &ApiError, mapping: &Mapping) -> bool {
+    matches!(error, ApiError::Unverified { .. }) || mapping.hub.is_none()
 }
 
 /// Any node serves a lookup, so its caller need not find the new leader.
