@@ -5,6 +5,7 @@ mod answers;
 mod copies;
 mod dps_fallback;
 mod offline;
+mod repeats;
 mod retired;
 mod scopes;
 mod stamps;

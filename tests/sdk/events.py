@@ -11,6 +11,7 @@ import unittest
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
+from urllib.request import Request, urlopen
 
 from azure.storage.queue import QueueClient
 
@@ -74,12 +75,9 @@ class Events(unittest.TestCase):
     def move(self, device: str) -> None:
         self.berth("emulator", "place", self.fleet["dps"], device, self.new)
 
-    def reads(self) -> str:
-        return " ".join(
-            line
-            for line in subprocess.getoutput(f"{BERTH} emulator calls").splitlines()
-            if "dps.registration.get" in line
-        )
+    def count_reads(self) -> int:
+        calls = self.berth("emulator", "calls")
+        return sum(count for name, count in calls.items() if name.startswith("dps.registration.get"))
 
     def assert_moved(self, device: str) -> None:
         mapping = self.berth("device", "get", device)
@@ -99,9 +97,9 @@ class Events(unittest.TestCase):
             self.assert_moved(device)
 
     def test_event_before_the_record(self) -> None:
-        before = self.reads()
+        before = self.count_reads()
         self.events.send_message(event("DeviceCreated", DEVICES[0], self.new))
-        self.wait_until(lambda: self.reads() != before)
+        self.wait_until(lambda: self.count_reads() != before)
         self.move(DEVICES[0])
         self.drain()
         self.assert_moved(DEVICES[0])
@@ -112,6 +110,25 @@ class Events(unittest.TestCase):
         self.events.send_message(event("DeviceDeleted", DEVICES[0], self.old))
         self.drain()
         self.assert_moved(DEVICES[0])
+
+    def test_creation_before_the_record_retires_no_moved_device(self) -> None:
+        epoch = self.berth("device", "get", DEVICES[0])["epoch"]
+        self.berth("emulator", "lie", self.fleet["dps"], "4900ms")
+        self.move(DEVICES[0])
+        self.events.send_message(event("DeviceCreated", DEVICES[0], self.new))
+        self.drain()
+        self.assert_moved(DEVICES[0])
+        self.assertEqual(self.berth("device", "get", DEVICES[0])["epoch"], epoch + 1)
+
+    def test_deletion_needs_one_event_and_two_readings(self) -> None:
+        path = f"/devices/{DEVICES[0]}?api-version=2021-04-12"
+        headers = {"Host": self.old, "Authorization": "Bearer dev", "If-Match": "*"}
+        urlopen(Request(f"http://{self.fleet['emulator']['http']}{path}", headers=headers, method="DELETE")).close()
+        before = self.count_reads()
+        self.events.send_message(event("DeviceDeleted", DEVICES[0], self.old))
+        self.drain()
+        self.wait_until(lambda: self.berth("device", "get", DEVICES[0])["status"] == "UNASSIGNED")
+        self.assertEqual(self.count_reads() - before, 2)
 
     def test_event_outlasts_a_failure_of_dps(self) -> None:
         self.move(DEVICES[0])

@@ -5,10 +5,12 @@ mod sweep;
 
 use std::collections::BTreeMap;
 use std::io::IsTerminal;
+use std::time::Duration;
 
 use berth_client::v1;
 use berth_core::counted;
 use berth_core::reachability::Diagnosis;
+use berth_core::reconcile::DPS_LAG_MS;
 use berth_core::risk::RiskKind;
 use berth_json::names::words;
 use berth_json::reconcile::{AzureBudget, Drift, Reconciled};
@@ -91,6 +93,9 @@ struct BudgetArgs {
     #[arg(long)]
     hub: Option<String>,
 }
+
+/// A device that has registered during the first wait needs a second one.
+const PROOF_WAITS_MAX: usize = 2;
 
 const DEVICE_COLUMNS: [Column<Reconciled>; 7] = [
     Column::new("DEVICE", |result| cell(&result.device_id)),
@@ -178,7 +183,15 @@ async fn resume(common: &GlobalArgs, args: ResumeArgs, screen: &mut Screen) -> R
 async fn device(common: &GlobalArgs, args: DeviceArgs, screen: &mut Screen) -> Result<u8, Failure> {
     let request = v1::ReconcileDeviceRequest { device_id: args.id.clone() };
     let client = common.client()?;
-    let response = client.reconcile_device(request).await?;
+    let mut response = client.reconcile_device(request.clone()).await?;
+    for _ in 0..PROOF_WAITS_MAX {
+        let Some(wait) = time_until_proof(&response) else { break };
+        screen.print_note(
+            "The hub lacks the device. Waiting for a second reading, because DPS can show a move late.",
+        );
+        tokio::time::sleep(wait).await;
+        response = client.reconcile_device(request.clone()).await?;
+    }
     let document =
         Reconciled::new(&args.id, &response, observations::explain(&client, &args.id).await.as_ref());
     if let Some(diagnosis) = &document.diagnosis {
@@ -195,6 +208,13 @@ async fn device(common: &GlobalArgs, args: DeviceArgs, screen: &mut Screen) -> R
         _ if has_hub => EXIT_DONE,
         _ => EXIT_REFUSED,
     })
+}
+
+/// Returns the time after which a second reading can retire the device, or show that it has moved.
+fn time_until_proof(response: &v1::ReconcileDeviceResponse) -> Option<Duration> {
+    let is_undecided = response.negative() == v1::NegativeKind::Missing && response.drift.is_none();
+    let wait = Duration::try_from(response.again_after?).ok()?;
+    (is_undecided && wait <= 2 * Duration::from_millis(DPS_LAG_MS)).then_some(wait)
 }
 
 async fn drift(common: &GlobalArgs, args: DriftArgs, screen: &mut Screen) -> Result<u8, Failure> {

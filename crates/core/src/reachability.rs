@@ -31,6 +31,8 @@ pub struct Facts {
     pub is_dps_failing: bool,
     /// The difference between the mapping and the DPS record.
     pub drift: Option<Drift>,
+    /// Another hub at which a sweep has found the device's identity connected.
+    pub connected_at: Option<HubName>,
     /// The other device that the DPS record names.
     pub rival: Option<DeviceId>,
     pub registration_failure: Option<String>,
@@ -85,10 +87,27 @@ impl Facts {
     }
 
     fn first_cause(&self) -> Diagnosis {
+        let connection = self.connection.as_ref().map(|(connection, _)| connection);
+        // An operator has carried the device to another hub. It works, so the advice must not be to remove it.
+        if let Some(other) = &self.connected_at
+            && (self.is_retired
+                || (self.status == Status::Assigned && connection == Some(&ConnectionCheck::Missing)))
+        {
+            return Diagnosis::new(
+                "OTHER_HUB",
+                format!(
+                    "its mapped hub has no identity for it, but a sweep has found it connected to {other}"
+                ),
+                format!(
+                    "if that is the device, run `berth device assign --hub {other} --status assigned {}`, and point its \
+                     enrollment at that hub",
+                    self.operand
+                ),
+            );
+        }
         let (Some(hub), Status::Assigned | Status::Disabled) = (&self.hub, self.status) else {
             return self.diagnose_status();
         };
-        let connection = self.connection.as_ref().map(|(connection, _)| connection);
         if let Some(ConnectionCheck::Disabled(reason)) = connection {
             return disabled(hub, reason.as_deref());
         }
@@ -147,12 +166,17 @@ impl Facts {
             && !is_connected
         {
             if !self.has_dps {
+                let next_step = if connection == Some(&ConnectionCheck::Missing) {
+                    "if it still uses its old hub, give it an identity at the new one, and that host name"
+                } else {
+                    "if it still uses its old hub, give it the new host name; otherwise check its power and network"
+                };
                 return Diagnosis::new(
                     Diagnosis::SWITCHED,
                     format!(
                         "migration {no} has switched its lookups to {hub}, but Berth does not see it connected there"
                     ),
-                    "if it still uses its old hub, give it an identity at the new one, and that host name",
+                    next_step,
                 );
             }
             let summary = format!(

@@ -1,7 +1,7 @@
 //! Compares Azure's view of a device with the directory.
 //!
 //! The server queries Azure and passes the responses to [`judge`], which decides what to store. [`conclude`] decides
-//! what to tell an app whose device is absent.
+//! whether an absent device is gone. Only then is an app told so, or does the device lose its stored hub.
 //!
 //! DPS reports a device's old hub until the device registers again. Berth therefore adopts that hub only if
 //! the DPS record is newer, or the mapping came from DPS or an import. Any other mismatch is drift.
@@ -20,7 +20,9 @@ mod without_dps;
 use std::collections::BTreeMap;
 
 pub use adopt::{adopt, adopt_orphan};
-pub use conclude::{Conclusion, DpsReading, Gone, HubReading, Movement, PROOF_KEPT_MS, Readings, conclude};
+pub use conclude::{
+    Conclusion, DpsReading, Gone, HubLoss, HubReading, Movement, PROOF_KEPT_MS, Readings, conclude,
+};
 pub use enrollment::{
     EnrollmentVerdict, event_after_restore, judge_enrollment, judge_member_enrollment, judge_removed_member,
     judge_retired_in_group,
@@ -137,7 +139,7 @@ impl ObservedIdentity {
 pub type Identities = BTreeMap<HubNo, ObservedIdentity>;
 
 /// The reason for querying Azure.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum VerifyTrigger {
     /// A client reported that a hub did not find the device.
     Report,
@@ -195,6 +197,8 @@ pub enum Verdict {
     QueryIdentity(HubNo),
     /// Commit this assignment. Its precondition protects concurrent changes.
     Write(Box<Assign>),
+    /// The device seems to be gone. Pass the readings to [`conclude`], which can release the write.
+    Absent(HubLoss),
     /// Record this event for the migration member.
     Moved(MemberEvent),
     /// Azure disagrees, and the directory stays unchanged.

@@ -101,8 +101,10 @@ impl MemberSteps {
         let is_untouched =
             mapping.hub == Some(hub) && mapping.member.is_some_and(|member| !member.is_instructed);
         if identity == ObservedIdentity::Missing && is_untouched && mapping.status == Status::Assigned {
-            // The device is retired, or has moved before its turn.
-            match self.verifier.verify_now(VerifyTrigger::Sweep, device, mapping.epoch).await.into_result() {
+            // The device is deleted, or has moved before its turn. An instruction would delay its retirement by five
+            // minutes, so the member awaits the proof.
+            let verification = self.verifier.verify_now(VerifyTrigger::Sweep, device, mapping.epoch).await;
+            match verification.unless_awaiting_proof().into_result() {
                 Ok(verification) if verification.finding == Finding::Changed => {
                     return Ok(CheckObservation::Changed);
                 }

@@ -9,6 +9,7 @@
 //! follower → verify/device → verify/flights (one query for all callers) → ids → azure (the registration)
 //!          → verify/identities ⇄ core's judge → a repaired mapping, or drift
 //!          → verify/absence → core's conclude → what the app is told about an absent device
+//!          → verify/hub_loss (a write that needs the same proof), verify/repeat (a check that could not decide)
 //! ```
 //!
 //! The modules are layers, from the bottom to the top:
@@ -18,7 +19,7 @@
 //! | `outcome` | Results and errors |
 //! | `node` | What all terms share: options, credentials, budgets, metrics and reads of the directory |
 //! | `azure` | Every call to DPS or a hub, with its budget, retries and errors |
-//! | `term` | What one term has found out: cached reads, drift, placements and the results of sweeps |
+//! | `term` | What one term has found out: cached reads, drift, the checks to repeat and the results of sweeps |
 //! | `ids` | Finds registration IDs |
 //! | `probes` | Watches the health of hubs, and reads whether a device is connected |
 //! | `verify` | Compares one device with Azure and repairs its mapping |

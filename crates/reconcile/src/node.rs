@@ -95,6 +95,15 @@ impl NodeContext {
         tasks.spawn(async move { panics.catch(name, task).await.unwrap_or_else(clean_up) });
     }
 
+    /// Waits until each spawned task has ended.
+    #[cfg(test)]
+    pub(crate) async fn join_tasks(&self) {
+        while !self.tasks.lock().is_empty() {
+            let tasks = std::mem::take(&mut *self.tasks.lock());
+            tasks.join_all().await;
+        }
+    }
+
     /// Aborts all queries in flight and waits for their tasks to end.
     pub async fn stop(&self) {
         // A task may start a scan while it is being aborted.

@@ -13,6 +13,7 @@ pub const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Maximum calls per node that wait for Azure or for the leader. The limit leaves capacity for ordinary lookups.
 pub const WAITING_MAX: usize = 2_048;
 const PROBLEM_BYTES_MAX: usize = 256;
+pub(crate) const TOO_EARLY: &str = "the hub lacks the device, and DPS can show a new registration late";
 
 /// The outcome of comparing a device with Azure.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -53,6 +54,8 @@ pub struct Verification {
     pub proof: Proof,
     /// What to tell the app whose call has found the device absent, with the `problem` for its response.
     pub conclusion: Option<(Conclusion, String)>,
+    /// The device loses its hub if a second reading misses it too. The leader takes that soon after `retry_after`.
+    pub awaits_proof: bool,
 }
 
 /// The evidence that a device is at its mapped hub.
@@ -69,7 +72,26 @@ pub enum Proof {
 
 impl Verification {
     pub fn new(finding: Finding, ttl_ms: u64) -> Self {
-        Self { finding, retry_after: Duration::from_millis(ttl_ms), proof: Proof::None, conclusion: None }
+        let retry_after = Duration::from_millis(ttl_ms);
+        Self { finding, retry_after, proof: Proof::None, conclusion: None, awaits_proof: false }
+    }
+
+    pub(crate) fn awaiting_proof(lag_left: Duration) -> Self {
+        Self {
+            retry_after: lag_left,
+            proof: Proof::Absent,
+            conclusion: Some((Conclusion::TooEarly, TOO_EARLY.to_owned())),
+            awaits_proof: true,
+            ..Self::new(Finding::negative(NoHubReason::Missing), 0)
+        }
+    }
+
+    /// Turns a verification that awaits its proof into a temporary failure, which lasts until the leader has taken it.
+    pub fn unless_awaiting_proof(self) -> Self {
+        if !self.awaits_proof {
+            return self;
+        }
+        QueryError::new(FailureCause::Unavailable, TOO_EARLY, self.retry_after + RETRY_DELAY).into()
     }
 
     pub(crate) fn superseded() -> Self {
@@ -115,12 +137,7 @@ impl From<QueryError> for Verification {
     fn from(QueryError { cause, problem, retry_after, .. }: QueryError) -> Self {
         match cause {
             FailureCause::Superseded => Self::superseded(),
-            _ => Self {
-                finding: Finding::NotVerified { problem, cause },
-                retry_after,
-                proof: Proof::None,
-                conclusion: None,
-            },
+            _ => Self { retry_after, ..Self::new(Finding::NotVerified { problem, cause }, 0) },
         }
     }
 }
@@ -177,6 +194,14 @@ impl FailureCause {
             | Self::Permanent
             | Self::Superseded => return None,
         })
+    }
+
+    /// Returns true if a retry can succeed without an operator.
+    pub(crate) fn is_temporary(&self) -> bool {
+        matches!(
+            self,
+            Self::Unavailable | Self::Throttled { .. } | Self::BudgetSpent { .. } | Self::Overloaded
+        )
     }
 
     pub(crate) fn is_budget_spent(&self) -> bool {

@@ -79,12 +79,11 @@ impl Reconciler {
         let start_terms = async |this: Self| this.access.watch_terms(|_| drop(this.leader())).await;
         let watch_hubs =
             async |this: Self| this.while_leading(async |leader| leader.outages.watch().await).await;
-        let watch_placements = async |this: Self| {
-            this.while_leading(async |leader| leader.verifier.watch_placements().await).await
-        };
+        let watch_repeats =
+            async |this: Self| this.while_leading(async |leader| leader.verifier.watch_repeats().await).await;
         [
             ("terms", Task::restartable(self.clone(), start_terms)),
-            ("placements", Task::restartable(self.clone(), watch_placements)),
+            ("repeats", Task::restartable(self.clone(), watch_repeats)),
             ("outages", Task::restartable(self.clone(), watch_hubs)),
             ("back-offs", Task::restartable(Arc::clone(&self.access), AzureAccess::share_back_offs)),
             ("azure-hold", Task::restartable(self.clone(), Self::watch_hold)),

@@ -4,6 +4,7 @@
 //! before it records drift or repairs a mapping. The listings only add an unknown device, or the scope of a known one.
 
 mod add;
+mod awaited;
 pub mod compare;
 pub mod counts;
 mod forecast;

@@ -3,13 +3,13 @@
 //! Each term starts with empty state. A task that outlives its term keeps the old value, so its late results never reach
 //! the next term, and [`Azure`] refuses its calls.
 
-mod absences;
+pub(crate) mod absences;
 pub mod cache;
 pub mod drift;
 pub mod enrolled_ids;
 pub mod epoch_cache;
 pub mod group_index;
-pub mod placements;
+pub mod repeats;
 mod sweep_results;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -28,7 +28,7 @@ use crate::term::cache::DeviceCache;
 use crate::term::drift::Drifts;
 use crate::term::enrolled_ids::EnrolledIds;
 use crate::term::group_index::GroupIndex;
-use crate::term::placements::Placements;
+use crate::term::repeats::Repeats;
 use crate::term::sweep_results::SweepResults;
 
 pub struct Term {
@@ -36,7 +36,7 @@ pub struct Term {
     pub drifts: Drifts,
     pub cache: DeviceCache,
     pub(crate) absences: Absences,
-    pub(crate) placements: Mutex<Placements>,
+    pub(crate) repeats: Mutex<Repeats>,
     pub sweep_results: Mutex<SweepResults>,
     pub group_index: GroupIndex,
     enrolled: Mutex<BTreeMap<ScopeNo, Arc<EnrolledIds>>>,
@@ -62,7 +62,7 @@ impl Term {
             cache: DeviceCache::new(Arc::clone(&node.clock)),
             absences: Absences::new(Arc::clone(&node.clock)),
             node: Arc::clone(node),
-            placements: Mutex::default(),
+            repeats: Mutex::default(),
             sweep_results: Mutex::default(),
             group_index: GroupIndex::default(),
             enrolled: Mutex::default(),

@@ -22,7 +22,7 @@ CREATED = "Microsoft.Devices.DeviceCreated"
 DELETED = "Microsoft.Devices.DeviceDeleted"
 # An event can precede DPS's record, so a result that contradicts it gets this many attempts.
 EARLY_ATTEMPTS = 4
-# A move deletes the old identity up to 5 s before DPS shows the new hub. An earlier check would retire the device.
+# A move deletes the old identity up to 5 s before DPS shows the new hub. After this delay, one reading shows the move.
 DELETION_DELAY_SECONDS = 6
 
 
@@ -61,6 +61,9 @@ def reconcile(device: str, hub: str, is_created: bool, attempt: int) -> bool:
         return not is_created or attempt >= EARLY_ATTEMPTS
     if result["finding"] in ("NOT_VERIFIED", "STALE") or result["negative"] == "ENROLLING":
         return False
+    # Berth takes a second reading by itself, and then retires the device or follows its move.
+    if result["negative"] == "MISSING" and not is_created:
+        return True
     if result["mapping"] is None and result["problem"] and attempt >= EARLY_ATTEMPTS:
         logging.warning("Berth has not added %r: %s", device, result["problem"])
     mapping = result["mapping"] or {}

@@ -30,48 +30,67 @@ async fn adopt(bed: &mut MockAzureBed, device: &str) -> u64 {
     bed.server.get(device).await.unwrap().epoch
 }
 
+/// Lets reports store that the registration of an adopted device has failed. Returns its new epoch.
+async fn fail_registration(bed: &mut MockAzureBed, device: &str) -> u64 {
+    let epoch = adopt(bed, device).await;
+    // A failure counts only if it is newer than the mapping, and DPS still shows it after its lag.
+    bed.clock.advance(Duration::from_secs(600));
+    let failed = ObservedRegistration::Failed { updated: Some(Timestamp(bed.clock.now_ms())), code: None };
+    bed.azure_api.set_registration(device, Ok(Some(failed)));
+    let early = bed.report(device, HUB_1, epoch, HubObservation::NotFound).await.unwrap();
+    assert_eq!(early.finding(), ReportFinding::NotVerified);
+    // The leader's own repeat is due a little later.
+    bed.clock.advance(Duration::from_millis(5_100));
+    let changed = bed.report(device, HUB_1, epoch, HubObservation::NotFound).await.unwrap();
+    assert_eq!(
+        (changed.finding(), negative_of(&changed).kind()),
+        (ReportFinding::Changed, NegativeKind::Failed)
+    );
+    epoch + 1
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn lookup_rechecks_negative_result_after_expiry() {
     let mut bed = MockAzureBed::start().await;
-    for (device, state, kind, seconds) in [
-        ("d-1", ObservedRegistration::Assigning, NegativeKind::Enrolling, 2),
-        (
-            "d-2",
-            ObservedRegistration::Failed {
-                updated: Some(Timestamp(bed.clock.now_ms() + 600_000)),
-                code: None,
-            },
-            NegativeKind::Failed,
-            60,
-        ),
-    ] {
-        let epoch = adopt(&mut bed, device).await;
-        bed.azure_api.set_registration(device, Ok(Some(state)));
-        // A failure counts only if it is newer than the mapping, and DPS still shows it after its lag.
-        if kind == NegativeKind::Failed {
-            bed.clock.advance(Duration::from_secs(600));
-            let early = bed.report(device, HUB_1, epoch, HubObservation::NotFound).await.unwrap();
-            assert_eq!(early.finding(), ReportFinding::NotVerified);
-            bed.clock.advance(Duration::from_secs(6));
-        }
-        let changed = bed.report(device, HUB_1, epoch, HubObservation::NotFound).await.unwrap();
-        assert_eq!((changed.finding(), negative_of(&changed).kind()), (ReportFinding::Changed, kind));
-        bed.azure_api.set_registration(device, Ok(Some(assigned(device, HUB_2, None))));
-        let calls = bed.azure_api.calls();
-        for _ in 0..50 {
-            assert_eq!(no_hub(look_up(&mut bed, device).await), (kind, epoch + 1));
-        }
-        assert_eq!(bed.azure_api.calls(), calls, "{kind:?} should be cached");
-        bed.clock.advance(Duration::from_secs(seconds));
-        let local =
-            bed.server.lookups.lookup(lookup_request(device, Consistency::Local)).await.unwrap().into_inner();
-        assert!(matches!(local.result, Some(LookupOutcome::Negative(_))), "{local:?}");
-        assert_eq!(bed.azure_api.calls(), calls, "a local lookup must not query Azure");
-        assert_eq!(look_up(&mut bed, device).await.unwrap(), HUB_2);
-        assert_eq!(bed.azure_api.calls(), calls + 1);
-        let mapping = bed.server.get(device).await.unwrap();
-        assert_eq!((mapping.epoch, mapping.status()), (epoch + 2, v1::MappingStatus::Assigned));
+    let epoch = fail_registration(&mut bed, "d-1").await;
+    bed.azure_api.set_registration("d-1", Ok(Some(assigned("d-1", HUB_2, None))));
+    let calls = bed.azure_api.calls();
+    for _ in 0..50 {
+        assert_eq!(no_hub(look_up(&mut bed, "d-1").await), (NegativeKind::Failed, epoch));
     }
+    assert_eq!(bed.azure_api.calls(), calls, "the failure should be cached");
+    bed.clock.advance(Duration::from_secs(60));
+    let local =
+        bed.server.lookups.lookup(lookup_request("d-1", Consistency::Local)).await.unwrap().into_inner();
+    assert!(matches!(local.result, Some(LookupOutcome::Negative(_))), "{local:?}");
+    assert_eq!(bed.azure_api.calls(), calls, "a local lookup must not query Azure");
+    assert_eq!(look_up(&mut bed, "d-1").await.unwrap(), HUB_2);
+    assert_eq!(bed.azure_api.calls(), calls + 1);
+    let mapping = bed.server.get("d-1").await.unwrap();
+    assert_eq!((mapping.epoch, mapping.status()), (epoch + 1, v1::MappingStatus::Assigned));
+    bed.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn leader_finishes_the_registration_that_a_lookup_has_stored() {
+    let mut bed = MockAzureBed::start().await;
+    let epoch = fail_registration(&mut bed, "d-1").await;
+    bed.azure_api.set_registration("d-1", Ok(Some(ObservedRegistration::Assigning)));
+    bed.clock.advance(Duration::from_secs(60));
+    assert_eq!(no_hub(look_up(&mut bed, "d-1").await), (NegativeKind::Enrolling, epoch + 1));
+    bed.azure_api.set_registration("d-1", Ok(Some(assigned("d-1", HUB_2, None))));
+    let calls = bed.azure_api.calls();
+    for _ in 0..50 {
+        assert_eq!(no_hub(look_up(&mut bed, "d-1").await), (NegativeKind::Enrolling, epoch + 1));
+    }
+    assert_eq!(bed.azure_api.calls(), calls, "the registration should be cached");
+    bed.clock.advance(Duration::from_secs(2));
+    let deadline = tokio::time::Instant::now() + Duration::from_secs(60);
+    while bed.server.get("d-1").await.unwrap().hub != HUB_2 {
+        assert!(tokio::time::Instant::now() < deadline, "the leader has not repeated the check");
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
+    assert_eq!(bed.azure_api.calls(), calls + 1);
     bed.stop().await;
 }
 

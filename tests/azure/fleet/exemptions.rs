@@ -46,8 +46,10 @@ enum Exemption {
     Immobile,
     /// A migration does not overwrite an enrollment that names neither of its hubs.
     AtThirdHub,
-    /// The device's hub or its mapped hub is marked offline, so a proof does not need it.
+    /// The device's hub or its mapped hub is marked offline, so the device may be there.
     AtOfflineHub,
+    /// The device's hub is marked offline, and no evacuation has left it, so a proof does not need it.
+    AtExemptHub,
     /// The device had no identity a minute ago, so a proof can still be cached, or DPS can lag behind its return.
     JustReturned,
     /// A check can fail, and the device is retired or had no identity ten minutes ago.
@@ -76,7 +78,7 @@ fn exemptions(invariant: Invariant) -> &'static [Exemption] {
         Invariant::OutcomesAreTrue => &[E::Astray, E::CountedStraggler],
         Invariant::CallsSucceed => &[E::Listed, E::CountedMember, E::CountedStraggler],
         Invariant::LiveDevicesAreNotDenied => {
-            &[E::AtOfflineHub, E::JustReturned, E::ReturnedUnchecked, E::MappedAsDisabled]
+            &[E::AtExemptHub, E::JustReturned, E::ReturnedUnchecked, E::MappedAsDisabled]
         }
         Invariant::FinalAnswersArePrompt => {
             &[E::Troubled, E::Awaited, E::JustAssigned, E::AtOfflineHub, E::Disputed]
@@ -121,6 +123,11 @@ impl Fleet {
                 let own_hub = topology.hubs().find(|hub| device.hub == Some(hub.name.as_str()));
                 own_hub.into_iter().chain(mapped_hub).any(|hub| topology.is_offline(hub))
             }
+            Exemption::AtExemptHub => topology.hubs().any(|hub| {
+                let is_evacuated =
+                    snapshot.migrations().iter().any(|other| other.spec.evacuates(topology, hub));
+                device.hub == Some(hub.name.as_str()) && topology.is_offline(hub) && !is_evacuated
+            }),
             Exemption::JustReturned => has_returned_within(65),
             Exemption::ReturnedUnchecked => {
                 self.is_troubled()

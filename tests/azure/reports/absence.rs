@@ -36,7 +36,10 @@ async fn reports_retire_no_device_and_back_off() {
     bed.delete_identities(&[ID.to_owned()], A).await;
     let first = bed.report_not_found(ID).await;
     assert_eq!((first.finding(), first.retry_after.unwrap().seconds), (NotVerified, 2), "DPS may lag");
-    for seconds in [4, 8, 16, 32, 60, 60] {
+    // The leader takes the second reading, which is cached for four seconds.
+    let reads = bed.count_calls("dps.");
+    bed.within(1, async || bed.count_calls("dps.") > reads).await;
+    for seconds in [8, 16, 32, 60, 60] {
         bed.clock.advance(Duration::from_secs(61));
         assert_eq!(report(&bed).await, (NegativeKind::Missing, seconds));
     }
@@ -190,11 +193,12 @@ async fn identity_that_appears_late_is_not_gone_while_the_registry_has_no_budget
     let all = Vec::from_iter(ids("unit-", 41));
     bed.delete_identities(&all, A).await;
     bed.set_throttles(false).await;
+    let _hold = bed.clock.hold();
     assert_eq!(bed.report_not_found(ID).await.finding(), NotVerified);
     bed.hubs[A].put_identity(&Identity::new(device(ID)), &IfMatch::Absent).await.unwrap();
-    bed.clock.advance(Duration::from_secs(6));
+    // The leader's own repeat is due a little later, and would read the registry.
+    bed.clock.advance(Duration::from_millis(5_400));
 
-    let _hold = bed.clock.hold();
     for id in &all[1..] {
         bed.report_not_found(id).await;
     }

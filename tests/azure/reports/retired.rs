@@ -118,7 +118,8 @@ async fn device_that_moves_during_its_check_is_not_retired() {
         bed.place_all(&[ID.to_owned()], B).await;
     };
     let (response, ()) = tokio::join!(bed.hint(ID), move_after_first_read);
-    assert_eq!(response.finding(), ReportFinding::NotVerified);
-    assert_eq!(status(&bed).await, v1::MappingStatus::Assigned);
+    assert_eq!(response.negative(), v1::NegativeKind::Missing);
+    bed.within(1, async || bed.mapping(ID).await.epoch > response.mapping.as_ref().unwrap().epoch).await;
+    assert!(bed.are_at(&[ID.to_owned()], Some(B)));
     bed.stop().await;
 }

@@ -4,7 +4,8 @@ use berth_azure::IfMatch;
 use berth_azure::hub::DeviceStatus;
 use berth_proto::v1::{self, DriftClass};
 
-use crate::bed::helpers::{A, B};
+use crate::app::Answer;
+use crate::bed::helpers::{A, B, printed_commands};
 use crate::bed::{AzureBed, device};
 
 const ID: &str = "unit-000000";
@@ -73,7 +74,7 @@ async fn check_of_a_device_keeps_its_connected_identity_listed() {
         assert_eq!(bed.drifted_ids().await, [ID]);
     }
     let (_, output) = bed.try_berth(&format!("reconcile device {ID}")).await;
-    assert!(output.contains(&format!("PENDING ({B})")), "{output}");
+    assert!(output.contains(&format!("PENDING (also on {B})")), "{output}");
     bed.stop().await;
 }
 
@@ -85,6 +86,7 @@ async fn connected_identity_cannot_be_enforced() {
     bed.finish_sweep().await;
 
     let drifts = bed.client.list_drift(v1::ListDriftRequest::default()).await.unwrap().drifts;
+    assert!(drifts[0].second_identity);
     assert_eq!(Vec::from_iter(drifts[0].resolutions()), [v1::DriftResolution::Dismiss]);
     let (code, output) = bed.try_berth(&format!("reconcile resolve {ID} --enforce")).await;
     assert!(code != 0 && output.contains("nothing to rewrite"), "{output}");
@@ -104,5 +106,53 @@ async fn revocation_makes_a_connected_identity_a_duplicate_without_a_read() {
     bed.hint(ID).await;
     let (_, output) = bed.try_berth("reconcile drift").await;
     assert!(output.contains("DUPLICATE") && output.contains("still admit it"), "{output}");
+    bed.stop().await;
+}
+
+/// An operator copies the identity to the second hub, gives the device that host name, and deletes the old identity.
+async fn with_carried_device() -> AzureBed {
+    let bed = AzureBed::with_individuals(1).await;
+    bed.create_identities(&[ID.to_owned()], B).await;
+    bed.connect(ID, B).await;
+    bed.delete_identities(&[ID.to_owned()], A).await;
+    bed
+}
+
+#[tokio::test]
+async fn carried_device_is_neither_retired_nor_denied() {
+    let bed = with_carried_device().await;
+    assert_eq!(drift_after_sweep(&bed).await, [DriftClass::Pending]);
+    let response = bed.hint(ID).await;
+    assert!(response.drift.is_some_and(|drift| !drift.second_identity), "it is the only identity");
+    assert_eq!(drift_after_sweep(&bed).await, [DriftClass::Pending]);
+    assert!(bed.are_at(&[ID.to_owned()], Some(A)));
+    assert_eq!(bed.invoke_within(ID, 30).await.answer(), Answer::Temporary);
+    bed.stop().await;
+}
+
+#[tokio::test]
+async fn advice_for_a_carried_and_retired_device_makes_it_reachable() {
+    let bed = with_carried_device().await;
+    bed.hint(ID).await;
+    bed.within(1, async || bed.are_at(&[ID.to_owned()], None)).await;
+    assert_eq!(drift_after_sweep(&bed).await, [DriftClass::Pending]);
+    assert_eq!(bed.invoke_within(ID, 30).await.answer(), Answer::Temporary);
+
+    let (_, output) = bed.try_berth(&format!("reconcile device {ID}")).await;
+    let [command] = printed_commands(&output)[..] else { panic!("{output}") };
+    bed.berth(command).await;
+    bed.finish_sweep().await;
+    assert!(bed.are_at(&[ID.to_owned()], Some(B)));
+    bed.stop().await;
+}
+
+#[tokio::test]
+async fn carried_device_is_retired_after_its_last_identity_is_deleted() {
+    let bed = with_carried_device().await;
+    bed.finish_sweep().await;
+    bed.delete_identities(&[ID.to_owned()], B).await;
+    bed.pass_minutes(1, 30).await;
+    bed.hint(ID).await;
+    bed.within(1, async || bed.are_at(&[ID.to_owned()], None)).await;
     bed.stop().await;
 }

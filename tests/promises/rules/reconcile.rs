@@ -156,6 +156,7 @@ fn verdict_name(verdict: &Verdict) -> &'static str {
         Verdict::Confirmed => "confirmed",
         Verdict::QueryIdentity(_) => "ask",
         Verdict::Write(_) => "adopt",
+        Verdict::Absent(_) => "absent",
         Verdict::Moved(_) => "moved",
         Verdict::Drift(drift) => drift.class.name(),
         Verdict::Negative { .. } => "negative",

@@ -1,6 +1,9 @@
-//! Decides what an app is told about a device that its hub has not found. Only [`conclude`] can say that it is gone.
+//! Decides whether a device that its hub has not found is gone.
+//!
+//! Only [`conclude`] creates a [`Gone`]. An app's final "not found" needs one, and so does a write that takes a hub away.
 
 use super::DPS_LAG_MS;
+use crate::Assign;
 
 /// For this long, a repeated proof stands in for a check that fails.
 pub const PROOF_KEPT_MS: u64 = 10 * 60_000;
@@ -8,8 +11,10 @@ pub const PROOF_KEPT_MS: u64 = 10 * 60_000;
 /// The result of asking a hub that has not shown the device. The greatest one stands for several hubs.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum HubReading {
-    /// The hub is offline, has no configured credential, or need not be asked.
+    /// Nobody has taken this reading. It proves as little as a failed one.
     #[default]
+    Unread,
+    /// The hub is offline, has no configured credential, or need not be asked.
     Exempt,
     Absent,
     /// This includes a timeout and a spent budget.
@@ -19,10 +24,13 @@ pub enum HubReading {
 /// The result of asking a scope that has not located the device. The greatest one stands for several scopes.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum DpsReading {
+    /// Nobody has taken this reading. It proves as little as a failed one.
     #[default]
+    Unread,
+    /// No scope must be asked.
     Exempt,
     Absent,
-    /// The record names a hub, or has failed to replace one. It may hide a newer registration for [`DPS_LAG_MS`].
+    /// The device has had a registration. What DPS shows may hide a newer one for [`DPS_LAG_MS`].
     Recorded,
     Failed,
     Assigning,
@@ -52,7 +60,7 @@ pub struct Readings {
     pub movement: Movement,
     /// The start of this check.
     pub started_ms: u64,
-    /// The end of the first check that missed the device.
+    /// The time at which the mapped hub first lacked the device, in a check whose readings all succeeded.
     pub first_miss_ms: u64,
     /// The time of the last repeated proof, unless something has contradicted it.
     pub proven_ms: Option<u64>,
@@ -60,7 +68,10 @@ pub struct Readings {
 
 impl Readings {
     pub fn has_failed(&self) -> bool {
-        self.dps == DpsReading::Failed || self.hubs() == HubReading::Failed
+        let has_failed = |hub| matches!(hub, HubReading::Unread | HubReading::Failed);
+        matches!(self.dps, DpsReading::Unread | DpsReading::Failed)
+            || has_failed(self.mapped_hub)
+            || has_failed(self.other_hubs)
     }
 
     /// Returns true if DPS has had the time to show any registration that has caused the first miss.
@@ -94,9 +105,26 @@ pub enum Conclusion {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Gone {
     is_proven: bool,
+    /// This check has succeeded, and began over [`DPS_LAG_MS`] after the first miss.
+    is_repeated: bool,
 }
 
+/// A write that retires a device, or stores another status without a usable hub over `ASSIGNED`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct HubLoss(pub(super) Box<Assign>);
+
 impl Gone {
+    /// Releases the write only after two successful readings. A stored status outlasts any answer, and hides the device
+    /// from batches and watches, so an earlier proof does not stand in for a failed check.
+    pub fn permit(self, loss: HubLoss) -> Option<Assign> {
+        (self.is_proven && self.is_repeated).then_some(*loss.0)
+    }
+
+    /// Returns true if two successful readings show the absence, and DPS's lag lies between them.
+    pub fn is_repeated(self) -> bool {
+        self.is_repeated
+    }
+
     /// Returns false if every reading was exempt, so that only the app's report shows the absence.
     pub fn is_proven(self) -> bool {
         self.is_proven
@@ -116,7 +144,7 @@ pub fn conclude(readings: &Readings, now_ms: u64) -> Conclusion {
     if readings.has_failed() {
         let has_proof = readings.proven_ms.is_some_and(|proven_ms| now_ms < proven_ms + PROOF_KEPT_MS);
         if has_proof && readings.movement == Movement::None {
-            return Conclusion::Gone(Gone { is_proven: true });
+            return Conclusion::Gone(Gone { is_proven: true, is_repeated: false });
         }
         return Conclusion::Unread;
     }
@@ -131,7 +159,7 @@ pub fn conclude(readings: &Readings, now_ms: u64) -> Conclusion {
         return Conclusion::TooEarly;
     }
     let is_proven = readings.dps != DpsReading::Exempt || readings.hubs() != HubReading::Exempt;
-    Conclusion::Gone(Gone { is_proven })
+    Conclusion::Gone(Gone { is_proven, is_repeated: readings.outlasts_lag() })
 }
 
 #[cfg(test)]

@@ -5,7 +5,7 @@ mod copies;
 pub use self::copies::judge_connection;
 use super::registry::{Location, Unread};
 use super::{
-    ASSIGNING_TTL_MS, CLOCK_SKEW_MARGIN_MS, DPS_LAG_MS, Drift, DriftClass, DriftSide, JudgeInput,
+    ASSIGNING_TTL_MS, CLOCK_SKEW_MARGIN_MS, Drift, DriftClass, DriftSide, HubLoss, JudgeInput,
     LISTED_ABSENCE_MS, MEMBER_ABSENCE_MS, NEGATIVE_TTL_MS, NoHubReason, ObservedIdentity,
     ObservedRegistration, Verdict, VerifyTrigger,
 };
@@ -38,7 +38,7 @@ impl KnownDevice<'_> {
             ObservedRegistration::Assigned { hub, device, updated } => {
                 self.judge_assigned(&self.topology.canonical_hub(hub), device, *updated)
             }
-            ObservedRegistration::Assigning => self.judge_assigning(),
+            ObservedRegistration::Assigning => Ok(self.judge_assigning()),
             _ => self.judge_by_registry(),
         }
     }
@@ -88,17 +88,13 @@ impl KnownDevice<'_> {
         Verdict::Negative { kind: NoHubReason::Unassigned, ttl_ms, drift: None }
     }
 
-    /// DPS can take minutes if a webhook fails. The device keeps its hub for as long as its identity is there.
-    fn judge_assigning(&self) -> Judgement {
-        let verdict = self.judge_without_hub(Status::Enrolling, None);
-        if let Some(hub) = self.mapping.hub
-            && self.mapping.status == Status::Assigned
-            && matches!(verdict, Verdict::Write(_))
-            && self.input.identity(hub)? != ObservedIdentity::Missing
-        {
-            return Ok(self.negative(None, None));
+    /// A registration ends within seconds, or within minutes if a webhook fails. An assigned device keeps its status
+    /// meanwhile. Otherwise batches and watches would lose its hub, and their apps would have no failure to report.
+    fn judge_assigning(&self) -> Verdict {
+        if self.mapping.status == Status::Assigned {
+            return self.negative(None, None);
         }
-        Ok(verdict)
+        self.judge_without_hub(Status::Enrolling, None)
     }
 
     /// Handles a device for which DPS names no hub. The registry of the mapped hub decides, and then the other registries.
@@ -149,9 +145,6 @@ impl KnownDevice<'_> {
                 if self.mapping.status == Status::Failed
                     || (self.is_newer(*updated) && !self.mapping.is_unconfirmed()) =>
             {
-                if self.may_be_retrying(identity) {
-                    return Ok(self.negative(None, None));
-                }
                 self.judge_without_hub(Status::Failed, *updated)
             }
             ObservedRegistration::Failed { .. } => {
@@ -163,14 +156,6 @@ impl KnownDevice<'_> {
             }
             _ => self.judge_without_hub(Status::Unassigned, None),
         })
-    }
-
-    /// Returns true if a report may have met a new registration that DPS does not show yet.
-    fn may_be_retrying(&self, identity: ObservedIdentity) -> bool {
-        self.input.trigger == VerifyTrigger::Report
-            && self.mapping.status == Status::Assigned
-            && identity == ObservedIdentity::Missing
-            && self.input.absent_ms <= DPS_LAG_MS
     }
 
     /// Returns the verdict for a device that is retired, or must be. DPS names its mapped hub or none.
@@ -213,7 +198,7 @@ impl KnownDevice<'_> {
         {
             return Ok(None);
         }
-        Ok(Some(self.write(None, Status::Unassigned, EvidenceSource::Dps)))
+        Ok(Some(self.take_hub(Status::Unassigned)))
     }
 
     /// Returns true if an operator or a cut-over has chosen the hub, and nothing shows that the device has been there since.
@@ -365,7 +350,14 @@ impl KnownDevice<'_> {
         if self.moving_member().is_some() || (would_retire && !self.input.trigger.may_retire()) {
             return self.negative(None, None);
         }
+        if would_retire || self.mapping.status == Status::Assigned {
+            return self.take_hub(status);
+        }
         self.write(None, status, EvidenceSource::Dps)
+    }
+
+    fn take_hub(&self, status: Status) -> Verdict {
+        Verdict::Absent(HubLoss(self.assign(None, status, EvidenceSource::Dps)))
     }
 
     /// Stores the status of the device's identity.
@@ -398,7 +390,11 @@ impl KnownDevice<'_> {
     }
 
     fn write(&self, hub: Option<&HubName>, status: Status, evidence: EvidenceSource) -> Verdict {
-        Verdict::Write(Box::new(Assign {
+        Verdict::Write(self.assign(hub, status, evidence))
+    }
+
+    fn assign(&self, hub: Option<&HubName>, status: Status, evidence: EvidenceSource) -> Box<Assign> {
+        Box::new(Assign {
             device: self.input.device.clone(),
             hub: hub.cloned(),
             status: Some(status),
@@ -410,7 +406,7 @@ impl KnownDevice<'_> {
             precondition: Precondition::Epoch(self.mapping.epoch),
             origin: if hub.is_some() { Origin::Adopted } else { self.mapping.origin },
             evidence,
-        }))
+        })
     }
 
     fn negative(&self, class: Option<DriftClass>, status: Option<Status>) -> Verdict {

@@ -12,7 +12,7 @@ use crate::azure::gate::Priority;
 use crate::ids::holder;
 use crate::ids::scan::ScanFreshness;
 use crate::term::drift::list::DriftAspect;
-use crate::term::placements::Arrival;
+use crate::term::repeats::Arrival;
 
 /// How long a hook call waits for DPS before it replaces a guessed registration ID.
 const CHECK_WAIT_MAX: Duration = Duration::from_secs(1);
@@ -82,7 +82,7 @@ impl Allocator {
             && let Some((device, mapping)) = holder(&snapshot, scope.no, &request.registration)
         {
             let arrival = Arrival::Call { names_current_hub: request.current_hub.is_some() };
-            term.placements.lock().add(&device, &mapping, arrival, term.clock.monotonic());
+            term.repeats.lock().add_placement(&device, &mapping, arrival, term.clock.monotonic());
         }
     }
 

@@ -34,6 +34,17 @@ impl ConnectionChecks {
         Some((connection, Duration::from_millis(TTL_MS).saturating_sub(remaining).as_secs()))
     }
 
+    /// Notes that another check has just missed the device at its mapped hub.
+    pub fn note_missing(&self, device: &DeviceId) {
+        if let Ok(Some(mapping)) = self.term.mapping(device) {
+            self.put(device, mapping.epoch, ConnectionCheck::Missing);
+        }
+    }
+
+    fn put(&self, device: &DeviceId, epoch: Epoch, connection: ConnectionCheck) {
+        self.by_device.lock().put(device.clone(), epoch, connection, TTL_MS, self.term.clock.now_ms());
+    }
+
     /// Reads a device at its mapped hub.
     pub async fn refresh(&self, device: &DeviceId) {
         let snapshot = self.term.directory.newest();
@@ -56,13 +67,7 @@ impl ConnectionChecks {
             }
             _ => ConnectionCheck::Unread(error.problem),
         });
-        self.by_device.lock().put(
-            device.clone(),
-            mapping.epoch,
-            connection,
-            TTL_MS,
-            self.term.clock.now_ms(),
-        );
+        self.put(device, mapping.epoch, connection);
     }
 
     async fn read(&self, hub: &Hub, device: &DeviceId, status: Status) -> QueryResult<ConnectionCheck> {

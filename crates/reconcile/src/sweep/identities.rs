@@ -53,6 +53,24 @@ impl SweepRun {
                 Some(mapping) => self.verify(purpose, &snapshot, device, mapping).await?,
                 None => self.search_linked_scopes(&snapshot, device, no).await?,
             };
+            if let Some(mapping) = mapping.as_ref().filter(|_| verification.awaits_proof) {
+                // The device may have been carried to this hub. Its entry must be listed before the second reading.
+                if self.term.azure.is_connected(hub, device).await {
+                    let class = Some(DriftClass::Pending);
+                    let check = || {
+                        self.verifier.check_stray_identity(
+                            (device, Some(mapping)),
+                            hub,
+                            class,
+                            Priority::Urgent,
+                        )
+                    };
+                    // The sweep verifies and counts this identity after the proof.
+                    let _ = self.retry(&[], check).await?;
+                }
+                self.await_proof(device, mapping, Some((no, row.clone())));
+                return Ok(());
+            }
             let is_drift = matches!(verification.finding, Finding::Drift(_) | Finding::Negative { .. });
             let is_repeat = is_counted && is_drift;
             if !is_repeat {

@@ -9,6 +9,7 @@ use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use parking_lot::Mutex;
 
+use super::awaited::Awaited;
 use super::compare::{Suspect, compare_unlisted};
 use super::forecast::Forecast;
 use super::gaps::Gaps;
@@ -58,6 +59,8 @@ pub(super) struct SweepRun {
     /// Hashes in memory, over all current listings.
     hash_count: AtomicUsize,
     verified: Mutex<HashSet<u64>>,
+    /// The absent devices whose second reading is still to come.
+    pub(super) awaited: Mutex<Awaited>,
     forecast: Mutex<Forecast>,
     pub(super) unknown: Mutex<UnknownEnrollments>,
     /// The enrollments of imported devices that wait for their scope.
@@ -96,6 +99,7 @@ pub(crate) async fn run_sweep(
         gaps: Mutex::default(),
         hash_count: AtomicUsize::new(0),
         verified: Mutex::default(),
+        awaited: Mutex::default(),
         forecast: Mutex::new(Forecast::new(&plan)),
         unknown: Mutex::default(),
         unscoped: Mutex::default(),
@@ -120,6 +124,10 @@ pub(crate) async fn run_sweep(
     };
     let result = match result {
         Ok(()) if is_whole => run.recheck().await,
+        result => result,
+    };
+    let result = match result {
+        Ok(()) => run.finish_awaited().await,
         result => result,
     };
     if result.is_ok() {

@@ -5,8 +5,9 @@ use berth_core::{
     Command, DeviceId, Mapping, Origin, Precondition, RegistrationId, Rejection, Remove, RepairRule, Scope,
 };
 use berth_store::machine::Snapshot;
-use futures_util::{StreamExt, TryStreamExt, stream};
+use futures_util::{Stream, StreamExt, TryStreamExt, stream};
 
+use super::awaited::AWAITED_MAX;
 use super::compare::{Suspect, is_expired_placement};
 use super::report::SweepPhase;
 use super::run::{SweepError, SweepRun, damaged};
@@ -20,7 +21,7 @@ use crate::verify::device::VERIFY_WAIT_MAX;
 use crate::verify::scopes::Candidate;
 
 /// Maximum concurrent verifications.
-const CONCURRENCY_MAX: usize = 8;
+pub(super) const CONCURRENCY_MAX: usize = 8;
 
 impl SweepRun {
     pub(super) async fn verify_suspects(&self, suspects: Vec<Suspect>) -> Result<(), SweepError> {
@@ -29,16 +30,29 @@ impl SweepRun {
         let verifications = stream::iter(suspects).map(|suspect| async move {
             let result = self.verify_suspect(suspect).await;
             self.update_report(|report| report.finish_suspect(clock.now_ms()));
-            match result {
-                Err(SweepError::Aborted) => Err(SweepError::Aborted),
-                Err(SweepError::Skipped(problem)) => {
-                    self.update_report(|report| report.add_problem(problem));
-                    Ok(())
-                }
-                Err(SweepError::MemoryLimit) | Ok(()) => Ok(()),
-            }
+            result
         });
-        verifications.buffer_unordered(CONCURRENCY_MAX).try_collect().await
+        self.finish_all(verifications.buffer_unordered(CONCURRENCY_MAX)).await?;
+        if self.awaited.lock().len() >= AWAITED_MAX {
+            Box::pin(self.finish_awaited()).await?;
+        }
+        Ok(())
+    }
+
+    /// Runs verifications to their end. One that is skipped becomes a problem in the report.
+    pub(super) async fn finish_all(
+        &self,
+        verifications: impl Stream<Item = Result<(), SweepError>>,
+    ) -> Result<(), SweepError> {
+        let results = verifications.map(|result| match result {
+            Err(SweepError::Aborted) => Err(SweepError::Aborted),
+            Err(SweepError::Skipped(problem)) => {
+                self.update_report(|report| report.add_problem(problem));
+                Ok(())
+            }
+            Err(SweepError::MemoryLimit) | Ok(()) => Ok(()),
+        });
+        results.try_collect().await
     }
 
     async fn verify_suspect(&self, suspect: Suspect) -> Result<(), SweepError> {
@@ -100,6 +114,9 @@ impl SweepRun {
     ) -> Result<(), SweepError> {
         self.update_report(|report| report.verified += 1);
         let verification = self.verify(VerifyTrigger::Sweep, snapshot, suspect.device(), mapping).await?;
+        if verification.awaits_proof {
+            self.await_proof(suspect.device(), mapping, None);
+        }
         self.count(suspect.device(), Some(mapping), &verification);
         self.remember(suspect, Some(mapping), &verification.finding);
         Ok(())

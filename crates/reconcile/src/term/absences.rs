@@ -26,6 +26,8 @@ struct Absence {
     /// The time of the device's registration. A new one shows that the device was back meanwhile.
     registered: Option<Timestamp>,
     ttls: Backoff,
+    /// One of them would have taken the device's hub away, if it had had the proof.
+    awaits_proof: bool,
 }
 
 pub(crate) struct Absences {
@@ -50,20 +52,22 @@ impl Absences {
         }
     }
 
-    /// Notes that the mapped hub lacks a device. Returns the time of the first miss, and the time to cache this one.
+    /// Notes that the mapped hub lacked a device at `missed_ms`. Returns the time of the first miss, and the time to cache this one.
     pub(crate) fn add_miss(
         &self,
         device: &DeviceId,
         epoch: Epoch,
         registered: Option<Timestamp>,
+        missed_ms: u64,
     ) -> (u64, Duration) {
         let now_ms = self.clock.now_ms();
         let first = Absence {
             since_ms: now_ms,
-            first_miss_ms: now_ms,
+            first_miss_ms: missed_ms,
             last_miss_ms: now_ms,
             registered,
             ttls: NEGATIVE_TTLS,
+            awaits_proof: false,
         };
         let mut absence = self.absence(device, epoch, registered).unwrap_or(first);
         if now_ms >= absence.last_miss_ms + PROOF_KEPT_MS {
@@ -73,6 +77,20 @@ impl Absences {
         let ttl = absence.ttls.next_delay();
         self.absences.lock().put(device.clone(), epoch, absence, ABSENCE_KEPT_MS, now_ms);
         (absence.first_miss_ms, ttl)
+    }
+
+    /// Notes that the device loses its hub if a reading after DPS's lag misses it too.
+    pub(crate) fn await_proof(&self, device: &DeviceId, epoch: Epoch) {
+        let Some(absence) = self.absence(device, epoch, None) else { return };
+        let absence = Absence { awaits_proof: true, ..absence };
+        self.absences.lock().put(device.clone(), epoch, absence, ABSENCE_KEPT_MS, self.clock.now_ms());
+    }
+
+    /// Returns the time until the awaited reading can be taken, which is zero if it is due. `None` if none is awaited.
+    pub(crate) fn time_until_proof(&self, device: &DeviceId, epoch: Epoch) -> Option<Duration> {
+        let absence = self.absence(device, epoch, None).filter(|absence| absence.awaits_proof)?;
+        let now_ms = self.clock.now_ms();
+        (now_ms < absence.last_miss_ms + PROOF_KEPT_MS).then(|| lag_left(absence.first_miss_ms, now_ms))
     }
 
     /// Ends an absence if the device has begun to register since.
@@ -159,4 +177,9 @@ impl Absences {
     pub(crate) fn forget_registration(&self, device: &DeviceId) {
         self.registrations.lock().remove(device);
     }
+}
+
+/// Returns the time until a check can begin that outlasts DPS's lag.
+pub(crate) fn lag_left(first_miss_ms: u64, now_ms: u64) -> Duration {
+    Duration::from_millis((first_miss_ms + DPS_LAG_MS + 1).saturating_sub(now_ms))
 }

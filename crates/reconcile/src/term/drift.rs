@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use berth_core::reconcile::{Drift, DriftClass};
-use berth_core::{DeviceId, RegistrationId, ScopeNo, Status};
+use berth_core::{DeviceId, HubName, RegistrationId, ScopeNo, Status};
 use berth_store::machine::Snapshot;
 use parking_lot::{Mutex, MutexGuard};
 
@@ -53,10 +53,17 @@ impl Drifts {
         }
     }
 
-    pub(crate) fn set_connected(&self, device: &DeviceId, aspect: DriftAspect) {
+    pub(crate) fn set_connected(&self, device: &DeviceId, aspect: DriftAspect, is_second: bool) {
         if let Some(entry) = self.list.lock().get_mut(&(device.clone(), aspect)) {
             entry.is_connected = true;
+            entry.is_second = is_second;
         }
+    }
+
+    /// Returns the other hub at which a sweep has found the device's identity connected.
+    pub fn connected_at(&self, device: &DeviceId) -> Option<HubName> {
+        let (_, entry) = self.of_device(device).into_iter().find(|(_, entry)| entry.is_connected)?;
+        entry.drift.theirs.hub
     }
 
     /// Marks an entry as checked. Returns false if it has another class, or if the list lacks it and has room for it.

@@ -1,14 +1,14 @@
-//! Collects the readings of a check that has missed its device, and lets [`conclude`] decide what the app is told.
+//! Collects the readings of a check that has missed its device, and lets [`conclude`] decide whether it is gone.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 use berth_core::member_check::MoveState;
 use berth_core::reconcile::{
-    ASSIGNING_TTL_MS, Conclusion, DPS_LAG_MS, DpsReading, DriftClass, HubReading, Identities, Movement,
+    ASSIGNING_TTL_MS, Conclusion, DpsReading, Drift, DriftClass, HubReading, Identities, Movement,
     NoHubReason, ObservedIdentity, ObservedRegistration, Presence, Readings, VerifyTrigger, conclude,
 };
-use berth_core::{DeviceId, Epoch, EvidenceSource, HubName, HubNo, Mapping, Timestamp};
+use berth_core::{DeviceId, Epoch, EvidenceSource, HubName, HubNo, Mapping, Status, Timestamp};
 use berth_proto::follow::MOVE_GRACE_PERIOD;
 
 use super::Verifier;
@@ -16,7 +16,8 @@ use super::hub_search::{Presences, unread_hub};
 use crate::ids::DeviceQuery;
 use crate::node::budget::millis;
 use crate::node::directory::stranded_by;
-use crate::outcome::{FailureCause, Finding, QueryError, QueryResult, Verification};
+use crate::outcome::{FailureCause, Finding, QueryError, QueryResult, TOO_EARLY, Verification};
+use crate::term::absences::lag_left;
 use crate::term::drift::list::DriftAspect;
 
 /// Cache time of a conclusion that lacks a reading.
@@ -30,6 +31,10 @@ pub(super) struct Check {
     pub(super) readings: Readings,
     /// The judges share these.
     pub(super) identities: Identities,
+    /// The time by which the mapped hub has been read.
+    pub(super) hub_read_ms: u64,
+    /// The absence needs a second reading, even if DPS shows no record.
+    pub(super) needs_second_reading: bool,
     /// The time of the newest registration in a required scope.
     registered: Option<Timestamp>,
     has_failed_registration: bool,
@@ -47,6 +52,8 @@ impl Check {
             purpose,
             readings: Readings { started_ms, ..Readings::default() },
             identities: Identities::new(),
+            hub_read_ms: started_ms,
+            needs_second_reading: false,
             registered: None,
             has_failed_registration: false,
             failure: None,
@@ -90,22 +97,26 @@ impl Check {
         self.other_hub = Some(hub.clone());
     }
 
-    /// Returns the first failed reading, for a caller that needs no proof of the absence.
-    pub(super) fn into_failure(self) -> Option<(Conclusion, String)> {
-        Some((Conclusion::Unread, QueryError::temporary(self.failure?).problem))
+    /// Notes that the proof needs no further hub.
+    pub(super) fn exempt_other_hubs(&mut self) {
+        self.readings.other_hubs = self.readings.other_hubs.max(HubReading::Exempt);
     }
 
-    fn into_problem(self, conclusion: Conclusion) -> String {
-        let problem = match (conclusion, self.other_hub, self.failure) {
+    /// Returns the first failed reading, for a caller that needs no proof of the absence.
+    pub(super) fn failure(&self) -> Option<(Conclusion, String)> {
+        Some((Conclusion::Unread, QueryError::temporary(self.failure.as_ref()?).problem))
+    }
+
+    fn problem(&self, conclusion: Conclusion) -> String {
+        let problem = match (conclusion, &self.other_hub, &self.failure) {
             (_, Some(hub), Some(failure)) => {
                 format!("hub `{hub}` has the device, but a check has failed: {failure}")
             }
-            (_, Some(hub), None) => format!("hub `{hub}` has the device; see `berth reconcile device`"),
-            (_, None, Some(failure)) => failure,
+            (_, Some(hub), None) => seen_at(hub),
+            (_, None, Some(failure)) => failure.clone(),
+            (Conclusion::Unread, ..) => "the check has omitted a required reading".to_owned(),
             (Conclusion::Expected, ..) => "the device has not arrived at its new hub".to_owned(),
-            (Conclusion::TooEarly, ..) => {
-                "the hub lacks the device, and DPS can show a new registration late".to_owned()
-            }
+            (Conclusion::TooEarly, ..) => TOO_EARLY.to_owned(),
             (Conclusion::Gone(gone), ..) if !gone.is_proven() => {
                 "the device is in no scope with a DPS host, and Berth can read no hub".to_owned()
             }
@@ -125,15 +136,10 @@ impl Verifier {
     ) -> QueryResult<()> {
         let topology = query.snapshot.topology();
         check.readings.movement = movement(query, finding, &check.readings);
-        if let Some(hub) = query.mapping.hub.and_then(|no| topology.hub(no)) {
-            if check.identities.get(&hub.no) != Some(&ObservedIdentity::Unknown) {
-                check.readings.mapped_hub = HubReading::Absent;
-            } else if !self.is_exempt(topology, hub) {
-                check.add_failed_mapped_hub(unread_hub(
-                    hub,
-                    QueryError::temporary("its registry was not read"),
-                ));
-            }
+        self.note_mapped_hub(query, check);
+        // DPS still names the old hub of a device that an operator has carried to another one.
+        if let Some(hub) = self.term.drifts.connected_at(&query.device) {
+            check.add_presence(&hub);
         }
         // A report does not wait for the hubs of a scope that is down. But a sweep or an event may have read them.
         if let Some(entry) = self.term.drifts.recorded(&query.device, DriftAspect::Main)
@@ -143,9 +149,18 @@ impl Verifier {
         {
             check.add_presence(&hub.name);
         }
-        if check.readings.dps != DpsReading::Absent || check.readings.movement == Movement::Expected {
+        // For a retirement, the judge has read the linked hubs and their connections. An unconnected copy must not prevent
+        // it, because a standby has one for every device.
+        if check.readings.dps != DpsReading::Absent
+            || check.readings.movement == Movement::Expected
+            || query.purpose.may_retire()
+        {
+            check.exempt_other_hubs();
             return Ok(());
         }
+        // A script can delete the record and the identity to move a device. DPS then shows the new registration late.
+        check.needs_second_reading |= query.mapping.status == Status::Assigned
+            && query.mapping.evidence.source != EvidenceSource::Operator;
         let mut presences = Presences::new();
         for hub in topology.hubs() {
             let is_needless = match check.identities.get(&hub.no) {
@@ -162,39 +177,101 @@ impl Verifier {
         Ok(())
     }
 
+    fn note_mapped_hub(&self, query: &DeviceQuery, check: &mut Check) {
+        let topology = query.snapshot.topology();
+        let Some(hub) = query.mapping.hub.and_then(|no| topology.hub(no)) else {
+            check.readings.mapped_hub = HubReading::Exempt;
+            return;
+        };
+        match check.identities.get(&hub.no) {
+            Some(ObservedIdentity::Unknown) if self.is_exempt(topology, hub) => {
+                check.readings.mapped_hub = HubReading::Exempt;
+            }
+            Some(ObservedIdentity::Unknown) => {
+                check.add_failed_mapped_hub(unread_hub(
+                    hub,
+                    QueryError::temporary("its registry was not read"),
+                ));
+            }
+            Some(_) => check.readings.mapped_hub = HubReading::Absent,
+            // After a move, the judge reads only the former hub, which the record of a retired device still names.
+            None if query.mapping.is_retired() => check.readings.mapped_hub = HubReading::Absent,
+            None => {}
+        }
+    }
+
+    /// Remembers that the mapped hub lacks the device. Returns the time to cache that.
+    pub(super) fn note_miss(&self, device: &DeviceId, epoch: Epoch, check: &mut Check) -> Duration {
+        let (first_miss_ms, ttl) =
+            self.term.absences.add_miss(device, epoch, check.registered, check.hub_read_ms);
+        check.readings.first_miss_ms = first_miss_ms;
+        ttl
+    }
+
+    /// Handles a device that has neither a record nor an identity at its mapped hub.
+    ///
+    /// A script may have deleted both to move it. It can connect to its new hub before DPS shows that. The drift must then
+    /// not be cached beyond DPS's lag, or apps would miss a working device for half a minute.
+    pub(super) fn await_late_record(
+        &self,
+        query: &DeviceQuery,
+        check: &mut Check,
+        verification: &mut Verification,
+    ) {
+        if !verification.finding.drift().is_some_and(Drift::is_elsewhere) {
+            return;
+        }
+        self.note_miss(&query.device, query.mapping.epoch, check);
+        check.readings.dps = check.readings.dps.max(DpsReading::Recorded);
+        verification.retry_after =
+            verification.retry_after.min(self.time_until_next_reading(&check.readings));
+    }
+
+    /// Returns the rest of DPS's lag, or no limit if this check has outlasted it.
+    pub(super) fn time_until_next_reading(&self, readings: &Readings) -> Duration {
+        if readings.outlasts_lag() {
+            return Duration::MAX;
+        }
+        // A slow check can end after the lag. A delay of zero would tell its caller that no further check is possible.
+        lag_left(readings.first_miss_ms, self.term.clock.now_ms()).max(Duration::from_millis(1))
+    }
+
     /// Adds the conclusion to a verification that has missed the device, and chooses its cache time.
     pub(super) fn conclude_absence(
         &self,
         device: &DeviceId,
         mapping: &Mapping,
-        mut check: Check,
+        check: &mut Check,
         mut verification: Verification,
     ) -> Verification {
         let absences = &self.term.absences;
         let now_ms = self.term.clock.now_ms();
         let epoch = mapping.epoch;
-        let readings = &mut check.readings;
         // DPS remembers the hub behind a failed registration, and a retry removes the identity there.
         if check.has_failed_registration && mapping.hub.is_some() {
-            readings.dps = readings.dps.max(DpsReading::Recorded);
+            check.readings.dps = check.readings.dps.max(DpsReading::Recorded);
         }
-        // The device may be at an offline source, which no check reads.
-        if !readings.is_seen_elsewhere && stranded_by(&self.term.directory.newest(), mapping).is_some() {
-            readings.movement = Movement::Expected;
+        // The device may be at a lost hub, which no check reads.
+        if !check.readings.is_seen_elsewhere && stranded_by(&self.term.directory.newest(), mapping).is_some()
+        {
+            check.readings.movement = Movement::Expected;
         }
-        if readings.dps == DpsReading::Assigning {
+        if check.readings.dps == DpsReading::Assigning {
             absences.forget(device);
             verification.finding = Finding::negative(NoHubReason::Enrolling);
             verification.retry_after = Duration::from_millis(ASSIGNING_TTL_MS);
-        } else if readings.has_failed() {
+        } else if check.readings.has_failed() {
             verification.retry_after = check.failure_ttl;
-        } else if readings.movement != Movement::Expected {
-            (readings.first_miss_ms, verification.retry_after) =
-                absences.add_miss(device, epoch, check.registered);
+        } else if check.readings.movement != Movement::Expected {
+            verification.retry_after = self.note_miss(device, epoch, check);
         }
+        let readings = &mut check.readings;
         // Only the report shows this absence, and a hub also reports a disabled device as missing.
         if readings.mapped_hub == HubReading::Exempt && readings.dps == DpsReading::Recorded {
             verification.retry_after = verification.retry_after.min(INCOMPLETE_TTL);
+        }
+        if check.needs_second_reading {
+            readings.dps = readings.dps.max(DpsReading::Recorded);
         }
         if readings.is_seen_elsewhere {
             absences.forget_proof(device);
@@ -202,15 +279,15 @@ impl Verifier {
         readings.proven_ms = absences.proven_ms(device, epoch);
 
         let conclusion = conclude(readings, now_ms);
-        if matches!(conclusion, Conclusion::Gone(_)) {
-            if readings.outlasts_lag() && !readings.has_failed() {
-                absences.put_proof(device, epoch);
+        match conclusion {
+            Conclusion::Gone(gone) if gone.is_repeated() => absences.put_proof(device, epoch),
+            Conclusion::Gone(_) => {}
+            _ => {
+                verification.retry_after =
+                    verification.retry_after.min(self.time_until_next_reading(readings))
             }
-        } else if !readings.outlasts_lag() {
-            let lag_left_ms = (readings.first_miss_ms + DPS_LAG_MS).saturating_sub(now_ms);
-            verification.retry_after = verification.retry_after.min(Duration::from_millis(lag_left_ms + 1));
         }
-        Verification { conclusion: Some((conclusion, check.into_problem(conclusion))), ..verification }
+        Verification { conclusion: Some((conclusion, check.problem(conclusion))), ..verification }
     }
 
     /// Returns the answer that an earlier proof gives if the next check fails.
@@ -228,6 +305,10 @@ impl Verifier {
         let missing = Verification::new(Finding::negative(NoHubReason::Missing), 0);
         Some(Verification { conclusion: Some((conclusion, String::new())), ..missing })
     }
+}
+
+pub(super) fn seen_at(hub: &HubName) -> String {
+    format!("hub `{hub}` has the device; see `berth reconcile device`")
 }
 
 pub(super) fn membership(mapping: &Mapping) -> Movement {

@@ -64,7 +64,7 @@ impl Verifier {
     }
 
     /// Reads the wanted ones among the mapped hub and the linked hubs.
-    async fn read_presences(
+    pub(super) async fn read_presences(
         &self,
         query: &DeviceQuery,
         is_wanted: impl Fn(HubNo) -> bool,
@@ -89,8 +89,7 @@ fn needs_connections(query: &DeviceQuery, case: &JudgeInput<'_>, verdict: &Verdi
     let Some(identity) = mapping.hub.and_then(|hub| case.identities.get(&hub)) else { return false };
     let is_revoked = mapping.status == Status::Disabled || *identity == ObservedIdentity::Disabled;
     let is_located = match verdict {
-        Verdict::Write(assign) => assign.status != Some(Status::Unassigned),
-        Verdict::Moved(_) => true,
+        Verdict::Write(_) | Verdict::Moved(_) => true,
         Verdict::Drift(drift) => drift.theirs.hub.is_some(),
         _ => false,
     };

@@ -144,36 +144,47 @@ impl Verifier {
         priority_of(purpose, &snapshot, Some(mapping))
     }
 
-    pub(super) fn is_at_epoch(&self, device: &DeviceId, epoch: Epoch) -> bool {
+    pub(crate) fn is_at_epoch(&self, device: &DeviceId, epoch: Epoch) -> bool {
         matches!(self.term.mapping(device), Ok(Some(mapping)) if mapping.epoch == epoch)
     }
 
     async fn run_query(&self, query: &DeviceQuery) -> QueryResult<Verification> {
+        let mut check = Check::new(query.purpose, self.term.clock.now_ms());
+        let verification = self.compare_with_dps(query, &mut check).await?;
+        self.schedule_repeat(&query.device, &check, &verification);
+        Ok(verification)
+    }
+
+    async fn compare_with_dps(&self, query: &DeviceQuery, check: &mut Check) -> QueryResult<Verification> {
         let device = &query.device;
         let epoch = query.mapping.epoch;
         let priority = self.dps_priority(query.purpose, device, &query.mapping);
-        let mut check = Check::new(query.purpose, self.term.clock.now_ms());
-        let registration = self.read_own_scope(query, priority, &mut check).await?;
+        let registration = self.read_own_scope(query, priority, check).await?;
         if query.purpose == VerifyTrigger::ReadThrough
             && query.is_at_mapped_hub(&registration)
-            && self.term.placements.lock().is_first_registration(device, epoch)
+            && self.term.repeats.lock().is_first_registration(device, epoch)
         {
             return self.confirm_placement(query, &registration, ObservedIdentity::Unknown).await;
         }
+        self.read_twins_for_proof(query, &registration, check).await?;
         let judged = self.judge_with(query, &registration, &mut check.identities).await;
         let (verdict, proof) = judged.inspect_err(|error| {
             if error.cause.is_budget_spent() && may_keep(query, &registration) {
                 self.term.absences.keep_registration(device, epoch, &registration);
             }
         })?;
+        check.hub_read_ms = self.term.clock.now_ms();
         // After a move, the record of a retired device names its former hub, so the mapped hub has not been read.
         let stays_retired = query.purpose != VerifyTrigger::Move
             && query.mapping.is_retired()
             && matches!(verdict, Verdict::Negative { .. });
         let is_missed = is_missed(query, &verdict, &check.identities);
-        if (proof == Proof::Absent || stays_retired || (is_missed && query.purpose == VerifyTrigger::Report))
-            && let Some(found) =
-                self.explain_absence(query, &registration, &verdict, priority, &mut check).await?
+        let may_be_in_other_scope = proof == Proof::Absent
+            || matches!(verdict, Verdict::Absent(_))
+            || stays_retired
+            || (is_missed && query.purpose == VerifyTrigger::Report);
+        if may_be_in_other_scope
+            && let Some(found) = self.explain_absence(query, &registration, priority, check).await?
         {
             self.term.absences.forget(device);
             return Ok(found);
@@ -190,6 +201,7 @@ impl Verifier {
         }
         let (finding, ttl_ms) = match verdict {
             Verdict::Write(assign) => return self.repair(query, *assign).await,
+            Verdict::Absent(loss) => return self.prove_hub_loss(query, &registration, loss, check).await,
             Verdict::Moved(event) => return self.record_member_event(query, event).await,
             Verdict::QueryIdentity(_) => {
                 return Err(QueryError::temporary("the hub's response is inconclusive"));
@@ -202,10 +214,12 @@ impl Verifier {
         };
         let mut verification = Verification::new(finding, ttl_ms);
         if is_missed {
-            self.complete_readings(query, &verification.finding, &mut check).await?;
+            self.complete_readings(query, &verification.finding, check).await?;
             verification = self.conclude_absence(device, &query.mapping, check, verification);
         } else if matches!(verification.finding, Finding::Negative { kind: NoHubReason::Missing, .. }) {
-            self.term.absences.add_miss(device, epoch, registration.updated());
+            self.note_miss(device, epoch, check);
+        } else if proof == Proof::Absent && registration.is_absent() {
+            self.await_late_record(query, check, &mut verification);
         }
         let verification = self.record_finding(query, epoch, verification);
         if let ObservedRegistration::Assigned { device: named, .. } = &registration
@@ -249,7 +263,6 @@ impl Verifier {
         &self,
         query: &DeviceQuery,
         registration: &ObservedRegistration,
-        verdict: &Verdict,
         priority: Priority,
         check: &mut Check,
     ) -> QueryResult<Option<Verification>> {
@@ -260,25 +273,7 @@ impl Verifier {
         if has_moved || *registration == ObservedRegistration::Assigning || is_in_transit(snapshot, mapping) {
             return Ok(None);
         }
-        if let Some(found) = self.search_for_missing(device, mapping, priority, check).await? {
-            return Ok(Some(found));
-        }
-        // A device that moves between the read of DPS and that of its hub looks retired.
-        if matches!(verdict, Verdict::Write(assign) if assign.status == Some(Status::Unassigned)) {
-            if let Some(theirs) = self.find_in_unread_scopes(query, registration, check).await {
-                let ours = directory_side(snapshot, mapping);
-                let drift = Drift { class: DriftClass::Missing, ours, theirs };
-                let missing = Finding::Negative { kind: NoHubReason::Missing, drift: Some(drift) };
-                let verification = Verification::new(missing, NEGATIVE_TTL_MS);
-                return Ok(Some(self.record_finding(query, mapping.epoch, verification)));
-            }
-            let (_, latest) =
-                self.ids.read_registration(&query.scope, device, Some(&query.registration), priority).await?;
-            if latest != *registration {
-                return Err(QueryError::temporary("the device registered during the check"));
-            }
-        }
-        Ok(None)
+        self.search_for_missing(device, mapping, priority, check).await
     }
 
     /// Changes a mapping to match Azure. Records drift if the directory rejects the change.
@@ -353,7 +348,12 @@ impl Verifier {
     }
 
     /// Caches a finding and updates the drift list. Skips both for a migration poll, which has not queried the hub.
-    fn record_finding(&self, query: &DeviceQuery, epoch: Epoch, verification: Verification) -> Verification {
+    pub(super) fn record_finding(
+        &self,
+        query: &DeviceQuery,
+        epoch: Epoch,
+        verification: Verification,
+    ) -> Verification {
         let device = &query.device;
         if query.purpose == VerifyTrigger::Move {
             return self.term.unless_ended(verification);
@@ -424,7 +424,7 @@ fn is_missed(query: &DeviceQuery, verdict: &Verdict, identities: &Identities) ->
         Verdict::Confirmed => query.purpose == VerifyTrigger::Report,
         Verdict::Negative { kind, .. } => *kind != NoHubReason::Enrolling,
         Verdict::Drift(drift) => drift.theirs.hub.is_none(),
-        Verdict::QueryIdentity(_) | Verdict::Write(_) | Verdict::Moved(_) => false,
+        Verdict::QueryIdentity(_) | Verdict::Write(_) | Verdict::Absent(_) | Verdict::Moved(_) => false,
     }
 }
 

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use berth_core::reconcile::VerifyTrigger;
+use berth_core::reconcile::{DriftClass, VerifyTrigger};
 use berth_core::{DeviceId, Epoch, Scope, ScopeNo};
 use tokio::time::Instant;
 
@@ -94,6 +94,11 @@ impl Verifier {
             VerifyTrigger::Move => true,
             // Only the check of a revocation always queries the hub that DPS names.
             VerifyTrigger::Revocation => result.purpose == VerifyTrigger::Revocation,
+            // Beside a silent region, a sweep only lists a device that an event retires.
+            VerifyTrigger::Hint if result.purpose == VerifyTrigger::Sweep => {
+                result.verification.finding.drift().is_none_or(|drift| drift.class != DriftClass::Missing)
+            }
+            _ if purpose.may_retire() && result.purpose.may_retire() => true,
             // A migration poll queries no hub.
             _ => result.purpose != VerifyTrigger::Move && result.verification.serves(purpose),
         };

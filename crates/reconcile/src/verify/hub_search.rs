@@ -33,6 +33,7 @@ impl Verifier {
         let mut hubs = Vec::from_iter(topology.hubs());
         hubs.retain(|hub| !presences.contains_key(&hub.no) && !self.is_exempt(topology, hub));
         let results = join_all(hubs.iter().map(|hub| self.search_hub(hub, device))).await;
+        check.exempt_other_hubs();
         for (hub, result) in hubs.into_iter().zip(results) {
             presences.insert(hub.no, *result.as_ref().unwrap_or(&Presence::Unread));
             match result.map_err(|error| unread_hub(hub, error)) {

@@ -1,8 +1,9 @@
 //! Verifications that bypass the cache, for operators and background work.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
-use berth_core::reconcile::{CONFIRMED_TTL_MS, NoHubReason, VerifyTrigger};
+use berth_core::reconcile::{CONFIRMED_TTL_MS, Conclusion, NoHubReason, VerifyTrigger};
 use berth_core::{DeviceId, Epoch, Hub, Status};
 use futures_util::future::BoxFuture;
 
@@ -17,6 +18,13 @@ use crate::term::drift::list::DriftAspect;
 impl Verifier {
     /// Verifies a device without using the cache. A device without DPS is compared with the hubs.
     pub async fn verify_now(&self, purpose: VerifyTrigger, device: &DeviceId, epoch: Epoch) -> Verification {
+        // A move sends two events, and callers repeat them. A reading within DPS's lag could not complete the proof.
+        if purpose.may_retire()
+            && let Some(lag_left) = self.time_until_proof(device, epoch)
+        {
+            self.queue_repeat(device, purpose, Some(lag_left));
+            return Verification::awaiting_proof(lag_left);
+        }
         self.term.cache.forget_finding(device);
         let has_id = match self.ids.ensure_registration(device).await {
             Ok(has_id) => has_id,
@@ -41,7 +49,11 @@ impl Verifier {
     pub fn verify_device<'a>(&'a self, device: &'a DeviceId) -> BoxFuture<'a, Verification> {
         Box::pin(async move {
             let verify = async || match self.term.mapping(device) {
-                Ok(Some(mapping)) => self.verify_now(VerifyTrigger::Hint, device, mapping.epoch).await,
+                Ok(Some(mapping)) => {
+                    let verification = self.verify_now(VerifyTrigger::Hint, device, mapping.epoch).await;
+                    self.defer_if_unchecked(device, &verification);
+                    verification
+                }
                 Ok(None) => self.search_all_scopes(device).await,
                 Err(error) => error.into(),
             };
@@ -54,7 +66,9 @@ impl Verifier {
                 return first;
             }
             let second = verify().await;
-            if matches!(second.finding, Finding::Drift(_)) {
+            if second.awaits_proof
+                || matches!(second.finding, Finding::Drift(_) | Finding::NotVerified { .. })
+            {
                 second
             } else {
                 Verification { proof: second.proof, ..first }
@@ -116,7 +130,7 @@ impl Verifier {
     ) -> BoxFuture<'a, Verification> {
         Box::pin(async move {
             if aspect == DriftAspect::Main {
-                return self.verify_now(VerifyTrigger::Hint, device, epoch).await;
+                return self.verify_now(VerifyTrigger::Hint, device, epoch).await.unless_awaiting_proof();
             }
             self.check_aspect(device, aspect).await
         })
@@ -179,9 +193,11 @@ impl Verifier {
 
     async fn recheck_stray_identity(&self, device: &DeviceId, hub: &Hub) -> QueryResult<Verification> {
         let mapping = self.term.mapping(device)?;
+        let mut is_elsewhere = false;
         let class = match &mapping {
             Some(mapping) => {
                 let verification = self.verify_now(VerifyTrigger::Hint, device, mapping.epoch).await;
+                is_elsewhere = matches!(verification.conclusion, Some((Conclusion::Elsewhere { .. }, _)));
                 stray_class(&verification.into_result()?)
             }
             None => {
@@ -189,7 +205,13 @@ impl Verifier {
                 self.term.drifts.recorded(device, aspect).map(|entry| entry.drift.class)
             }
         };
-        self.check_stray_identity((device, mapping.as_ref()), hub, class, self.event_priority(device)).await
+        let priority = self.event_priority(device);
+        let found = self.check_stray_identity((device, mapping.as_ref()), hub, class, priority).await?;
+        // A device that was carried to this hub has been deleted there. Only its entry has prevented the retirement.
+        if is_elsewhere && self.term.drifts.connected_at(device).is_none() {
+            self.queue_repeat(device, VerifyTrigger::Hint, Some(Duration::ZERO));
+        }
+        Ok(found)
     }
 }
 

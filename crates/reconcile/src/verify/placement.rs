@@ -6,43 +6,22 @@ use std::time::Duration;
 
 use berth_core::migration::MigrationSpec;
 use berth_core::reconcile::{Identities, ObservedIdentity, ObservedRegistration, Verdict, VerifyTrigger};
-use berth_core::{DeviceId, EvidenceSource, Hub, Mapping, Status};
+use berth_core::{DeviceId, Epoch, EvidenceSource, Hub, Mapping, Status};
 
 use super::Verifier;
 use crate::azure::gate::Priority;
 use crate::ids::DeviceQuery;
 use crate::node::directory::fold_devices;
 use crate::outcome::{QueryError, QueryResult, Verification};
-use crate::term::placements::{Arrival, Lane, PLACEMENTS_MAX};
-
-const ROUND_INTERVAL: Duration = Duration::from_millis(200);
+use crate::term::repeats::{Arrival, Lane, QUEUED_MAX};
 
 impl Verifier {
-    /// Never returns.
-    pub(crate) async fn watch_placements(&self) {
-        if let Err(error) = self.inherit_placements().await {
-            tracing::warn!(
-                problem = error.problem,
-                "cannot scan for placed devices; run a sweep to confirm them"
-            );
-        }
-        loop {
-            self.term.clock.idle(ROUND_INTERVAL).await;
-            let lanes = self.term.placements.lock().lanes();
-            for lane in lanes {
-                while self.start_next_check(lane) {
-                    tokio::task::coop::consume_budget().await;
-                }
-            }
-        }
-    }
-
     /// Queues the placements that earlier leaders have not confirmed.
-    async fn inherit_placements(&self) -> QueryResult<()> {
+    pub(super) async fn inherit_placements(&self) -> QueryResult<()> {
         let collect = |found: &mut Vec<(DeviceId, Mapping)>, device: &str, mapping: &Mapping| {
             let is_placed =
                 mapping.status == Status::Enrolling && mapping.evidence.source == EvidenceSource::Hook;
-            if is_placed && found.len() < PLACEMENTS_MAX {
+            if is_placed && found.len() < QUEUED_MAX {
                 found.extend(DeviceId::parse(device).map(|device| (device, mapping.clone())));
             }
         };
@@ -52,35 +31,44 @@ impl Verifier {
         let clock = &self.term.clock;
         for (device, mapping) in found {
             let age = Duration::from_millis(clock.now_ms().saturating_sub(mapping.evidence.at.0));
-            self.term.placements.lock().add(&device, &mapping, Arrival::Inherited { age }, clock.monotonic());
+            self.term.repeats.lock().add_placement(
+                &device,
+                &mapping,
+                Arrival::Inherited { age },
+                clock.monotonic(),
+            );
             tokio::task::coop::consume_budget().await;
         }
         Ok(())
     }
 
-    /// Returns true if the lane may start another check in this round. The budgets also bound the number of running checks.
-    fn start_next_check(&self, lane: Lane) -> bool {
+    /// Returns true if the lane may start another check in this round.
+    pub(super) fn start_placement_check(
+        &self,
+        device: &DeviceId,
+        epoch: Epoch,
+        lane: Lane,
+        reads_registry: bool,
+    ) -> bool {
         let now = self.term.clock.monotonic();
-        let mut placements = self.term.placements.lock();
-        let Some((device, epoch)) = placements.next_due(lane, now) else { return false };
-        // A confirmed placement has a new epoch.
-        let Ok(query) = self.ids.device_query(VerifyTrigger::Sweep, &device, epoch) else {
-            placements.remove(&device);
+        let mut repeats = self.term.repeats.lock();
+        let Ok(query) = self.ids.device_query(VerifyTrigger::Sweep, device, epoch) else {
+            repeats.cancel(device);
             return true;
         };
-        let registry = lane.registry.and_then(|no| query.snapshot.topology().hub(no));
-        let registry = registry.filter(|hub| self.term.azure.has_credential(hub)).cloned();
+        let hub = query.mapping.hub.and_then(|no| query.snapshot.topology().hub(no));
+        let registry = hub.filter(|hub| reads_registry && self.term.azure.has_credential(hub)).cloned();
         if !self.charge_check(&query, registry.as_ref()) {
             return false;
         }
-        placements.postpone(&device, now);
+        repeats.begin_attempt(device, now);
         let verifier = self.clone();
         self.term.spawn("placement-check", async move {
             if let Err(error) = verifier.check_placement(&query, lane, registry.as_ref()).await {
                 tracing::debug!(problem = error.problem, "cannot confirm a placement yet");
             }
         });
-        !placements.has_backlog(lane, now)
+        !repeats.has_backlog(lane, now)
     }
 
     /// Charges both reads up front, so that a spent registry wastes no DPS call.
@@ -103,7 +91,7 @@ impl Verifier {
         let azure = &self.term.azure;
         let record = azure.registration_record(&query.scope, &query.registration, Priority::Charged).await?;
         if record.as_ref().is_some_and(|record| record.state == ObservedRegistration::Assigning) {
-            self.term.placements.lock().note_backlog(lane, self.term.clock.monotonic());
+            self.term.repeats.lock().note_backlog(lane, self.term.clock.monotonic());
         }
         let Some(record) = record.filter(|record| query.is_at_mapped_hub(&record.state)) else {
             if let Some(hub) = registry {

@@ -222,7 +222,7 @@ impl Verifier {
                 self.cache_search(&search, Finding::Negative { kind, drift }, remember_ms)
             }
             // `judge` never returns these for a device without a mapping.
-            Verdict::Confirmed | Verdict::QueryIdentity(_) | Verdict::Moved(_) => {
+            Verdict::Confirmed | Verdict::QueryIdentity(_) | Verdict::Absent(_) | Verdict::Moved(_) => {
                 self.cache_search(&search, Finding::negative(NoHubReason::Unknown), NEGATIVE_TTL_MS)
             }
         })

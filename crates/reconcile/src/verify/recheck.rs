@@ -9,6 +9,7 @@ use berth_proto::v1::NegativeKind;
 use futures_util::future::BoxFuture;
 
 use super::Verifier;
+use super::absence::seen_at;
 use crate::outcome::{FailureCause, Finding, RETRY_DELAY};
 
 /// This is shorter than a report's wait, because the mapping is a valid fallback.
@@ -29,6 +30,10 @@ impl Verifier {
             let result = self.verify_for(VerifyTrigger::ReadThrough, device, epoch, RECHECK_WAIT_MAX).await;
             let Ok(Some(mapping)) = self.term.mapping(device) else { return Ok(true) };
             let is_new = mapping.hub.is_none();
+            let listed = self.term.drifts.of_device(device).into_iter();
+            let listed_at = listed
+                .filter(|(_, entry)| entry.is_connected || entry.drift.is_elsewhere())
+                .find_map(|(_, entry)| entry.drift.theirs.hub);
             let problem = match (result.finding, result.conclusion) {
                 (Finding::Changed | Finding::Superseded, _) => return Ok(true),
                 // Neither status tells an app that the device is gone.
@@ -51,7 +56,11 @@ impl Verifier {
                 (Finding::Drift(drift), None) if drift.class != DriftClass::Duplicate => {
                     format!("it has the drift {}; see `berth reconcile device`", drift.class.name())
                 }
-                _ => return Ok(false),
+                // A stored status is final if its check fails, unless an earlier check has found the device.
+                _ => match listed_at {
+                    Some(hub) => seen_at(&hub),
+                    None => return Ok(false),
+                },
             };
             Err(ApiError::Unverified { device: device.to_string(), problem, retry_after: RETRY_DELAY })
         })

@@ -54,6 +54,8 @@ impl Verifier {
         check: &mut Check,
     ) -> QueryResult<Presence> {
         let azure = &self.term.azure;
+        // The report stands for the hub, unless a read below succeeds or fails.
+        check.readings.mapped_hub = HubReading::Exempt;
         let may_move =
             mapping.member.is_some() || self.term.absences.kept_registration(device, mapping.epoch).is_some();
         if !may_move && let Ok(twin) = azure.twin(hub, device, Priority::Immediate).await {

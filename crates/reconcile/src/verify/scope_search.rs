@@ -2,7 +2,9 @@
 
 use std::time::Duration;
 
-use berth_core::reconcile::{DRIFT_TTL_MS, DriftSide, ObservedIdentity, ObservedRegistration, VerifyTrigger};
+use berth_core::reconcile::{
+    DRIFT_TTL_MS, DpsReading, DriftSide, ObservedIdentity, ObservedRegistration, VerifyTrigger,
+};
 use berth_core::{DeviceId, Mapping, RegistrationId, Scope};
 use tokio::time::Instant;
 
@@ -17,6 +19,8 @@ use crate::outcome::{Finding, QueryError, QueryResult, Verification};
 
 /// Scopes that do not respond must not delay a report beyond its deadline.
 const SCOPES_WAIT_MAX: Duration = Duration::from_secs(3);
+/// An event has already waited for the silent scope, and its caller waits only for [`super::device::VERIFY_WAIT_MAX`].
+const UNREAD_HUBS_WAIT_MAX: Duration = Duration::from_millis(500);
 
 impl Verifier {
     /// Returns `None` if no scope has a registration that counts. `check` then says what the scopes have shown.
@@ -53,6 +57,7 @@ impl Verifier {
                 }
             }
         }
+        check.readings.dps = check.readings.dps.max(DpsReading::Exempt);
         Ok(None)
     }
 
@@ -61,24 +66,29 @@ impl Verifier {
         &self,
         query: &DeviceQuery,
         registration: &ObservedRegistration,
-        check: &Check,
+        check: &mut Check,
     ) -> Option<DriftSide> {
         let topology = query.snapshot.topology();
-        let deadline = self.term.clock.instant() + SCOPES_WAIT_MAX;
-        for hub in check.unread_scope_hubs.iter().filter_map(|no| topology.hub(*no)) {
+        let is_sweep = query.purpose == VerifyTrigger::Sweep;
+        let deadline =
+            self.term.clock.instant() + if is_sweep { SCOPES_WAIT_MAX } else { UNREAD_HUBS_WAIT_MAX };
+        for hub in check.unread_scope_hubs.clone().into_iter().filter_map(|no| topology.hub(no)) {
             if query.mapping.hub == Some(hub.no) || topology.is_offline(hub) {
                 continue;
             }
             let read = self.term.azure.identity(hub, &query.device, Priority::Spare);
             match self.term.clock.timeout_at(deadline, read).await {
-                Ok(Ok(ObservedIdentity::Missing)) => {}
+                // An entry that an earlier check has listed for this hub no longer counts.
+                Ok(Ok(ObservedIdentity::Missing)) => {
+                    check.unread_scope_hubs.remove(&hub.no);
+                }
                 Ok(Ok(identity)) => {
                     let status = identity.status();
                     return Some(DriftSide { hub: status.map(|_| hub.name.clone()), status });
                 }
                 // Another stamp's outage must not hide a deletion. But without a record of its own to compare, a
                 // retirement would outrank an earlier registration in that scope for good.
-                _ if query.purpose == VerifyTrigger::Sweep && registration.is_absent() => {
+                _ if is_sweep && registration.is_absent() => {
                     return Some(DriftSide::default());
                 }
                 _ => {}

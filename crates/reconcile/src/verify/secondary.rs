@@ -64,8 +64,13 @@ impl Verifier {
             theirs: DriftSide { hub: Some(hub.name.clone()), status: shown },
         });
         let found = self.term.drifts.update(device, aspect, drift, mapping.and_then(|mapping| mapping.scope));
-        if is_proven && is_connected {
-            self.term.drifts.set_connected(device, aspect);
+        if is_connected && mapping.is_some() {
+            self.term.drifts.set_connected(device, aspect, is_proven);
+        }
+        // The device may have been carried to this hub, so an earlier "not found" no longer stands.
+        if is_connected && !is_proven {
+            self.term.absences.forget_proof(device);
+            self.term.cache.forget_finding(device);
         }
         Ok(found)
     }

@@ -28,6 +28,19 @@ impl Verifier {
         device: &DeviceId,
         mapping: &Mapping,
     ) -> QueryResult<Verification> {
+        let mut check = Check::new(purpose, self.term.clock.now_ms());
+        let verification = self.compare_with_hubs(device, mapping, &mut check).await?;
+        self.schedule_repeat(device, &check, &verification);
+        Ok(verification)
+    }
+
+    async fn compare_with_hubs(
+        &self,
+        device: &DeviceId,
+        mapping: &Mapping,
+        check: &mut Check,
+    ) -> QueryResult<Verification> {
+        let purpose = check.purpose;
         let snapshot = self.term.directory.newest();
         let topology = snapshot.topology();
         let Some(hub) = mapping.hub.and_then(|no| topology.hub(no)) else {
@@ -38,9 +51,8 @@ impl Verifier {
             _ => priority_of(purpose, &snapshot, Some(mapping)),
         };
         let is_report = purpose == VerifyTrigger::Report;
-        let mut check = Check::new(purpose, self.term.clock.now_ms());
         let at_hub = if is_report {
-            let presence = self.read_reported_presence(hub, device, mapping, &mut check).await?;
+            let presence = self.read_reported_presence(hub, device, mapping, check).await?;
             if presence.status() == Some(Status::Assigned) {
                 self.term.absences.forget(device);
                 let confirmed = Verification::new(Finding::Confirmed, CONFIRMED_TTL_MS);
@@ -50,6 +62,7 @@ impl Verifier {
         } else {
             self.term.azure.presence(hub, device, priority).await
         };
+        check.hub_read_ms = self.term.clock.now_ms();
         let expected = expected_move(snapshot.migrations(), mapping, feature_level(&snapshot));
         let presence = match at_hub.clone() {
             // A revocation does not show that the device has left. Only a connection elsewhere does.
@@ -81,7 +94,7 @@ impl Verifier {
         // After a report, the search goes on even if the mapped hub is unread.
         let is_missing = at_hub.as_ref().is_ok_and(|presence| presence.status().is_none());
         if is_missing
-            && let Some(found) = self.search_for_missing(device, mapping, dps_priority, &mut check).await?
+            && let Some(found) = self.search_for_missing(device, mapping, dps_priority, check).await?
         {
             match found.finding.drift().and_then(|drift| drift.theirs.hub.as_ref()) {
                 // No reading supports this drift, so a gateway must search the hubs itself.
@@ -91,14 +104,16 @@ impl Verifier {
                 _ => return Ok(found),
             }
         }
-        if mapping.status != Status::Disabled {
-            self.search_hubs(topology, device, &mut presences, &mut check).await?;
+        if mapping.status == Status::Disabled {
+            check.exempt_other_hubs();
+        } else {
+            self.search_hubs(topology, device, &mut presences, check).await?;
         }
         let location = locate(&presences);
         let other_hub = location.filter(|no| *no != hub.no).and_then(|no| topology.hub(no));
         if !is_missing
             && other_hub.is_some()
-            && let Some(found) = self.search_for_missing(device, mapping, dps_priority, &mut check).await?
+            && let Some(found) = self.search_for_missing(device, mapping, dps_priority, check).await?
         {
             return Ok(found);
         }
@@ -115,7 +130,7 @@ impl Verifier {
             }
         };
         if purpose == VerifyTrigger::Hint && is_missing && other_hub.is_none() {
-            return Ok(Verification { conclusion: check.into_failure(), ..verification });
+            return Ok(Verification { conclusion: check.failure(), ..verification });
         }
         if !is_report {
             return Ok(verification);

@@ -131,6 +131,7 @@ impl Api {
             hub: hub.map(|hub| hub.name.clone()),
             health: hub.map(|hub| leader.health.of(snapshot.topology(), hub.no)).unwrap_or_default(),
             is_dps_failing: mapping.scope.and_then(|no| leader.term.azure.dps_failures.of(no)).is_some(),
+            connected_at: leader.term.drifts.connected_at(device),
             rival: drift.as_ref().and_then(|(_, entry)| entry.rival.clone()),
             drift: drift.map(|(_, entry)| entry.drift),
             registration_failure: leader.term.cache.registration_failure(device),

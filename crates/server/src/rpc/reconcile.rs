@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use berth_consensus::directory::FreshSnapshot;
 use berth_consensus::raft::Role;
-use berth_core::reconcile::{Drift, DriftClass, DriftSide, NoHubReason};
+use berth_core::reconcile::{Conclusion, Drift, DriftClass, DriftSide, NoHubReason};
 use berth_core::{DeviceId, Hub, HubName, HubNo, ObjectKind, Scope, ScopeName, ScopeNo, Topology};
 use berth_edge::audit;
 use berth_io::shell;
@@ -18,7 +18,7 @@ use berth_proto::v1::azure_budget::Place;
 use berth_proto::v1::{self, DriftResolution, ReportFinding};
 use berth_reconcile::{
     BudgetStatus, DriftAspect, DriftEntry, DriftKey, FailureCause, Finding, GRANT_TTL, Leader, Term,
-    is_second_identity,
+    Verification, is_second_identity,
 };
 use berth_store::machine::Snapshot;
 use tonic::{Request, Response, Status};
@@ -141,20 +141,7 @@ impl Api {
         audit::note_object(format!("devices/{device}"), serde_json::Value::Null);
         self.leader_read().await?;
         let result = self.leader()?.verifier.verify_device(&device).await;
-        self.leader()?.verifier.recheck_secondary_drift(&device, result.finding == Finding::Confirmed).await;
-        // A flood of requests must not spend the twin reads that moves need.
-        let is_shed = matches!(
-            result.finding,
-            Finding::NotVerified {
-                cause: FailureCause::BudgetSpent { .. }
-                    | FailureCause::Throttled { .. }
-                    | FailureCause::Overloaded,
-                ..
-            }
-        );
-        if !is_shed {
-            Box::pin(self.leader()?.connections.refresh(&device)).await;
-        }
+        self.refresh_details(&device, &result).await?;
         let fresh = self.directory.read(Consistency::Local).await?;
         let (snapshot, topology) = (&fresh.snapshot, fresh.snapshot.topology());
         let mapping = find_mapping(snapshot, &device)?;
@@ -163,7 +150,8 @@ impl Api {
             again_after: (!result.retry_after.is_zero()).then(|| duration_message(result.retry_after)),
             ..Default::default()
         };
-        let failed_read = result.failed_read().map(|(_, problem)| problem.to_owned());
+        let is_elsewhere = matches!(result.conclusion, Some((Conclusion::Elsewhere { .. }, _)));
+        let doubt = result.conclusion.map(|(_, problem)| problem);
         let (finding, drift) = match result.finding {
             Finding::Confirmed => (ReportFinding::Confirmed, None),
             Finding::Changed => (ReportFinding::Changed, None),
@@ -176,7 +164,7 @@ impl Api {
             Finding::Negative { kind, drift } => {
                 response.negative = absence_message(kind) as i32;
                 let failed_registration = self.leader()?.term.cache.registration_failure(&device);
-                response.problem = failed_registration.or(failed_read).unwrap_or_default();
+                response.problem = failed_registration.or(doubt).unwrap_or_default();
                 (ReportFinding::Negative, drift)
             }
             Finding::NotVerified { problem, .. } => {
@@ -190,9 +178,15 @@ impl Api {
         let enrolled = drifts
             .iter()
             .rfind(|(aspect, _)| matches!(aspect, DriftAspect::EnrolledHub | DriftAspect::OtherScope));
-        let (finding, drift, main) = match enrolled
-            .filter(|(_, entry)| finding == ReportFinding::Confirmed || drift.as_ref() == Some(&entry.drift))
-        {
+        let enrolled = enrolled
+            .filter(|(_, entry)| finding == ReportFinding::Confirmed || drift.as_ref() == Some(&entry.drift));
+        // Callers take `MISSING` for a deletion, so a device that is connected elsewhere must not get it.
+        let connected = drifts.iter().find(|(_, entry)| is_elsewhere && entry.is_connected);
+        if connected.is_some() {
+            response.negative = 0;
+            response.problem.clear();
+        }
+        let (finding, drift, main) = match connected.or(enrolled) {
             Some((aspect, entry)) => (ReportFinding::Drift, Some(entry.drift.clone()), *aspect),
             None => {
                 let listed = drifts.iter().find(|(_, entry)| drift.as_ref() == Some(&entry.drift));
@@ -237,6 +231,31 @@ impl Api {
             )
         });
         Ok(response)
+    }
+
+    /// Reads what the response and the diagnosis show besides the finding.
+    async fn refresh_details(&self, device: &DeviceId, result: &Verification) -> Result<(), ApiError> {
+        let leader = self.leader()?;
+        // A deletion sends events, which callers repeat. They must cost no read until the proof is due.
+        if result.awaits_proof {
+            leader.connections.note_missing(device);
+            return Ok(());
+        }
+        leader.verifier.recheck_secondary_drift(device, result.finding == Finding::Confirmed).await;
+        // A flood of requests must not spend the twin reads that moves need.
+        let is_shed = matches!(
+            result.finding,
+            Finding::NotVerified {
+                cause: FailureCause::BudgetSpent { .. }
+                    | FailureCause::Throttled { .. }
+                    | FailureCause::Overloaded,
+                ..
+            }
+        );
+        if !is_shed {
+            Box::pin(leader.connections.refresh(device)).await;
+        }
+        Ok(())
     }
 
     async fn drift_page(&self, request: &v1::ListDriftRequest) -> Result<v1::ListDriftResponse, ApiError> {
@@ -421,7 +440,7 @@ pub(super) fn drift_record(
     v1::DriftRecord {
         since: Some(timestamp(entry.since_ms)),
         scope: scope.unwrap_or_default(),
-        second_identity: is_second_identity(aspect, &entry.drift),
+        second_identity: entry.is_second || is_second_identity(aspect, &entry.drift),
         ..record
     }
 }

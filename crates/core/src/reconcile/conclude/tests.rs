@@ -14,11 +14,11 @@ fn vary<T: Copy>(cases: &mut Vec<Readings>, values: &[T], field: fn(&mut Reading
 }
 
 fn every_combination() -> Vec<Readings> {
-    use DpsReading::{Absent, Assigning, Exempt, Failed, Recorded};
-    let hubs = [HubReading::Exempt, HubReading::Absent, HubReading::Failed];
+    use DpsReading::{Absent, Assigning, Exempt, Failed, Recorded, Unread};
+    let hubs = [HubReading::Unread, HubReading::Exempt, HubReading::Absent, HubReading::Failed];
     let movements = [Movement::None, Movement::Member, Movement::BetweenHubs, Movement::Expected];
     let mut cases = vec![Readings { started_ms: NOW_MS, ..Readings::default() }];
-    vary(&mut cases, &[Exempt, Absent, Recorded, Failed, Assigning], |case| &mut case.dps);
+    vary(&mut cases, &[Unread, Exempt, Absent, Recorded, Failed, Assigning], |case| &mut case.dps);
     vary(&mut cases, &hubs, |case| &mut case.mapped_hub);
     vary(&mut cases, &hubs, |case| &mut case.other_hubs);
     vary(&mut cases, &[false, true], |case| &mut case.is_seen_elsewhere);
@@ -28,11 +28,34 @@ fn every_combination() -> Vec<Readings> {
     cases
 }
 
+fn lacks_a_reading(case: &Readings) -> bool {
+    let hubs = [case.mapped_hub, case.other_hubs];
+    [DpsReading::Unread, DpsReading::Failed].contains(&case.dps)
+        || hubs.contains(&HubReading::Unread)
+        || hubs.contains(&HubReading::Failed)
+}
+
+#[test]
+fn readings_that_nobody_took_prove_nothing() {
+    assert_eq!(conclude(&Readings { started_ms: NOW_MS, ..Readings::default() }, NOW_MS), Conclusion::Unread);
+}
+
+#[test]
+fn proof_is_repeated_only_by_a_successful_reading_after_the_lag() {
+    for case in every_combination() {
+        let Conclusion::Gone(gone) = conclude(&case, NOW_MS) else { continue };
+        assert_eq!(
+            gone.is_repeated(),
+            !lacks_a_reading(&case) && case.first_miss_ms == OLD_MISS_MS,
+            "{case:?}"
+        );
+    }
+}
+
 #[test]
 fn device_is_gone_exactly_if_no_doubt_remains() {
     for case in every_combination() {
-        let has_failed = case.dps == DpsReading::Failed
-            || [case.mapped_hub, case.other_hubs].contains(&HubReading::Failed);
+        let has_failed = lacks_a_reading(&case);
         let doubts = [
             case.dps == DpsReading::Assigning,
             case.is_seen_elsewhere,
@@ -60,6 +83,7 @@ fn absence_is_unproven_only_if_everything_is_exempt() {
 fn strongest_sign_of_life_decides() {
     let mut case =
         Readings { dps: DpsReading::Recorded, mapped_hub: HubReading::Absent, ..Readings::default() };
+    case.other_hubs = HubReading::Exempt;
     assert_eq!(conclude(&case, 0), Conclusion::TooEarly);
     case.other_hubs = HubReading::Failed;
     assert_eq!(conclude(&case, 0), Conclusion::Unread);

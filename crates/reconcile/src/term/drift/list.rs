@@ -47,8 +47,10 @@ pub struct DriftEntry {
     pub registration: Option<RegistrationId>,
     /// The other device that the registration names.
     pub rival: Option<DeviceId>,
-    /// The second identity was connected although DPS names the mapped hub, so DPS cannot refute this entry.
+    /// The identity at the other hub was connected, so a record that names the mapped hub cannot refute this entry.
     pub is_connected: bool,
+    /// The mapped hub had an identity too, and DPS named that hub.
+    pub is_second: bool,
     /// Unix time at which this class of drift was first found.
     pub since_ms: u64,
     /// Unix time at which it was last confirmed.
@@ -105,6 +107,7 @@ impl DriftList {
             registration: None,
             rival: None,
             is_connected: false,
+            is_second: false,
             since_ms,
             checked_ms: now_ms,
         };

@@ -92,7 +92,10 @@ impl MemberModel {
             Verdict::Drift(_) | Verdict::Negative { drift: Some(_), .. } => {
                 self.leader[index].is_drift = true
             }
-            Verdict::Confirmed | Verdict::QueryIdentity(_) | Verdict::Negative { .. } => {}
+            Verdict::Confirmed
+            | Verdict::QueryIdentity(_)
+            | Verdict::Absent(_)
+            | Verdict::Negative { .. } => {}
         }
     }
 

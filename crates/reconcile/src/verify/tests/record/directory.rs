@@ -196,7 +196,8 @@ fn spec(mode: Mode, is_evacuation: bool, [source, target]: [usize; 2]) -> Box<Mi
 
 /// Applies a step to the newest migration, if there is one.
 async fn step(node: &Reconciler, action: MigrationAction) -> Result<(), Rejection> {
-    let migration = node.directory.newest().migrations().iter().next_back().map(|migration| migration.head.no);
+    let migration =
+        node.directory.newest().migrations().iter().next_back().map(|migration| migration.head.no);
     let Some(migration) = migration else { return Ok(()) };
     propose(node, Command::Migration(MigrationStep { migration, expected: None, action })).await.map(drop)
 }

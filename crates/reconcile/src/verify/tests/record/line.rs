@@ -87,7 +87,7 @@ pub(super) fn answer(verification: Verification) -> String {
     list(parts)
 }
 
-fn list(items: impl IntoIterator<Item = String>) -> String {
+pub(super) fn list(items: impl IntoIterator<Item = String>) -> String {
     let items = Vec::from_iter(items);
     if items.is_empty() { "-".to_owned() } else { items.join(", ") }
 }

@@ -16,7 +16,7 @@ use crate::leader::Leader;
 use crate::node::directory::directory_side;
 use crate::reconciler::Reconciler;
 use crate::term::drift::list::DriftAspect;
-use crate::term::placements::Arrival;
+use crate::term::repeats::Arrival;
 use crate::verify::scopes::Candidate;
 use crate::verify::tests::bed::VerifierBed;
 
@@ -26,8 +26,8 @@ const AWAITS_TWIN: &str = "Enrolling, for 250ms";
 
 pub(super) struct Stage {
     bed: VerifierBed,
-    clock: Arc<ManualClock>,
-    azure: Arc<ScriptedAzure>,
+    pub(super) clock: Arc<ManualClock>,
+    pub(super) azure: Arc<ScriptedAzure>,
 }
 
 impl Stage {
@@ -42,7 +42,8 @@ impl Stage {
         self.bed.stop().await;
     }
 
-    pub(super) async fn run(&self, case: &Case) -> String {
+    /// Returns a new leader whose directory is that of the case, and the script of its Azure.
+    pub(super) async fn set_up(&self, case: &Case) -> (Reconciler, Script) {
         // Mappings store whole seconds, so each case starts at one.
         self.clock.advance(Duration::from_millis(1_000 - self.clock.now_ms() % 1_000));
         let device: DeviceId = format!("d{}", self.clock.now_ms()).parse().unwrap();
@@ -54,6 +55,12 @@ impl Stage {
         self.clock.advance(if case.is_recent { Duration::from_secs(1) } else { 10 * MINUTE });
         let times = [old, Timestamp(self.clock.now_ms())];
         seed_memory(&leader, &device, case);
+        (node, Script::new(case.clone(), device, times))
+    }
+
+    pub(super) async fn run(&self, case: &Case) -> String {
+        let (node, Script { device, times, .. }) = self.set_up(case).await;
+        let leader = node.leader().unwrap();
         for seconds in case.earlier {
             self.check(&node, Script::new(case.before(), device.clone(), times)).await;
             self.clock.advance(Duration::from_secs(*seconds));
@@ -142,7 +149,7 @@ fn seed_memory(leader: &Leader, device: &DeviceId, case: &Case) {
     let Some(mapping) = snapshot.device(device).unwrap() else { return };
     if case.mapping == Mapped::ByHook {
         let arrival = Arrival::Call { names_current_hub: false };
-        leader.term.placements.lock().add(device, &mapping, arrival, leader.term.clock.monotonic());
+        leader.term.repeats.lock().add_placement(device, &mapping, arrival, leader.term.clock.monotonic());
     }
     let hub = |index| hub(snapshot.topology(), index);
     let other = Some(scope(snapshot.topology(), 1).no);
@@ -160,7 +167,7 @@ fn seed_memory(leader: &Leader, device: &DeviceId, case: &Case) {
     leader.term.drifts.record(device, aspect, &drift, scope);
 }
 
-fn spend_budgets(leader: &Leader, case: &Case) {
+pub(super) fn spend_budgets(leader: &Leader, case: &Case) {
     let spend = |gate: Gate<'_>, budget| match budget {
         Budget::Full => {}
         Budget::Reserve => while gate.time_until_spare(1) == Ok(None) && gate.reserve().is_ok() {},
@@ -179,6 +186,6 @@ fn scope(topology: &Topology, index: usize) -> &Scope {
     topology.scopes().find(|scope| scope.name.as_str() == SCOPES[index]).unwrap()
 }
 
-fn hub(topology: &Topology, index: usize) -> &Hub {
+pub(super) fn hub(topology: &Topology, index: usize) -> &Hub {
     topology.hub_named(&HUBS[index].parse().unwrap()).unwrap()
 }

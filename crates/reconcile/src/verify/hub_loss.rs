@@ -1,0 +1,109 @@
+//! Takes a device's hub away, once two readings have missed the device.
+//!
+//! DPS deletes the old identity of a moving device up to five seconds before it shows the new hub. One reading cannot tell
+//! that from a deletion. The first check therefore only notes the miss, and `repeat` takes the second reading.
+
+use std::time::Duration;
+
+use berth_core::reconcile::{
+    Conclusion, Drift, DriftClass, HubLoss, NEGATIVE_TTL_MS, NoHubReason, ObservedIdentity,
+    ObservedRegistration, Presence, VerifyTrigger,
+};
+use berth_core::{DeviceId, Epoch};
+
+use super::Verifier;
+use super::absence::Check;
+use crate::ids::DeviceQuery;
+use crate::node::directory::directory_side;
+use crate::outcome::{Finding, Proof, QueryError, QueryResult, Verification};
+
+impl Verifier {
+    /// Commits the write if this check completes the proof. The check must have read the scopes.
+    pub(super) async fn prove_hub_loss(
+        &self,
+        query: &DeviceQuery,
+        registration: &ObservedRegistration,
+        loss: HubLoss,
+        check: &mut Check,
+    ) -> QueryResult<Verification> {
+        let DeviceQuery { device, mapping, snapshot, .. } = query;
+        let may_retire = query.purpose.may_retire();
+        let absent = |drift| Verification {
+            proof: Proof::Absent,
+            ..Verification::new(Finding::Negative { kind: NoHubReason::Missing, drift }, NEGATIVE_TTL_MS)
+        };
+        if let Some(theirs) = self.find_in_unread_scopes(query, registration, check).await {
+            self.note_miss(device, mapping.epoch, check);
+            let drift = Drift { class: DriftClass::Missing, ours: directory_side(snapshot, mapping), theirs };
+            return Ok(self.record_finding(query, mapping.epoch, absent(Some(drift))));
+        }
+        let missing = absent(None);
+        check.needs_second_reading = true;
+        self.complete_readings(query, &missing.finding, check).await?;
+        let verification = self.conclude_absence(device, mapping, check, missing);
+        match &verification.conclusion {
+            Some((Conclusion::Gone(gone), _)) if gone.is_repeated() => {
+                if let Some(assign) = gone.permit(loss) {
+                    return self.repair(query, assign).await;
+                }
+            }
+            // A sweep or an event must not take a failed reading for a result.
+            Some((_, problem)) if may_retire && check.readings.has_failed() => {
+                return Err(QueryError::temporary(problem));
+            }
+            _ => {}
+        }
+        // Apps get this finding, with its shorter cache time. Their next reading may show the move sooner.
+        let verification = self.record_finding(query, mapping.epoch, verification);
+        if !may_retire || check.readings.outlasts_lag() || check.readings.is_seen_elsewhere {
+            return Ok(verification);
+        }
+        self.term.absences.await_proof(device, mapping.epoch);
+        Ok(Verification::awaiting_proof(self.time_until_next_reading(&check.readings)))
+    }
+
+    /// Returns the time for which a further check that may retire the device could prove nothing.
+    pub fn time_until_proof(&self, device: &DeviceId, epoch: Epoch) -> Option<Duration> {
+        self.term.absences.time_until_proof(device, epoch).filter(|wait| !wait.is_zero())
+    }
+
+    /// Lets a second reading use twins, because a registry has a far smaller budget. The first has read the registries.
+    ///
+    /// A hub that shows a twin, or cannot be read, is left to the judge.
+    pub(super) async fn read_twins_for_proof(
+        &self,
+        query: &DeviceQuery,
+        registration: &ObservedRegistration,
+        check: &mut Check,
+    ) -> QueryResult<()> {
+        if !self.is_second_reading(query) {
+            return Ok(());
+        }
+        let names_hub = matches!(registration, ObservedRegistration::Assigned { .. });
+        let is_needed = |hub| {
+            if query.mapping.hub == Some(hub) {
+                // A report has its own rules for the hub that it is about; see `reported_hub`.
+                return query.purpose.may_retire();
+            }
+            // Without a record, the judge reads every linked hub.
+            !names_hub && query.scope.linked_hubs.contains(&hub)
+        };
+        for (hub, presence) in self.read_presences(query, is_needed).await? {
+            if is_needed(hub) && presence == Presence::Missing {
+                check.identities.insert(hub, ObservedIdentity::Missing);
+            }
+        }
+        Ok(())
+    }
+
+    fn is_second_reading(&self, query: &DeviceQuery) -> bool {
+        let absences = &self.term.absences;
+        let epoch = query.mapping.epoch;
+        if query.purpose == VerifyTrigger::Report {
+            // Twin reads count against a hub's daily messages, so an app that polls a deleted device must not keep causing them.
+            let is_recent = (1..NEGATIVE_TTL_MS).contains(&absences.absent_ms(&query.device, epoch, None));
+            return is_recent && absences.proven_ms(&query.device, epoch).is_none();
+        }
+        query.purpose.may_retire() && absences.time_until_proof(&query.device, epoch).is_some()
+    }
+}

@@ -1,0 +1,174 @@
+//! Finishes the checks that the leader has begun.
+//!
+//! A check cannot decide while DPS assigns the device, or within DPS's lag after its hub has lost it. Its caller may not
+//! ask again: an event is sent once, and an app that reads the mirror has given up. An election drops the queue, and the
+//! next sweep covers its devices.
+
+use std::time::Duration;
+
+use berth_core::member_check::MoveState;
+use berth_core::migration::MigrationSpec;
+use berth_core::reconcile::{DpsReading, VerifyTrigger};
+use berth_core::{DeviceId, Epoch, Mapping, Status};
+
+use super::Verifier;
+use super::absence::Check;
+use crate::azure::gate::Gate;
+use crate::node::directory::served_scope;
+use crate::outcome::{Finding, Verification};
+use crate::term::absences::lag_left;
+use crate::term::repeats::{Lane, Work};
+
+const ROUND_INTERVAL: Duration = Duration::from_millis(200);
+
+impl Verifier {
+    /// Never returns.
+    pub(crate) async fn watch_repeats(&self) {
+        if let Err(error) = self.inherit_placements().await {
+            tracing::warn!(
+                problem = error.problem,
+                "cannot scan for placed devices; run a sweep to confirm them"
+            );
+        }
+        loop {
+            self.term.clock.idle(ROUND_INTERVAL).await;
+            self.start_due_checks().await;
+        }
+    }
+
+    /// The budgets also bound the number of running checks.
+    pub(super) async fn start_due_checks(&self) {
+        let lanes = self.term.repeats.lock().lanes();
+        for lane in lanes {
+            while self.start_next_check(lane) {
+                tokio::task::coop::consume_budget().await;
+            }
+        }
+    }
+
+    /// Returns true if the lane may start another check in this round.
+    fn start_next_check(&self, lane: Lane) -> bool {
+        let due = self.term.repeats.lock().next_due(lane, self.term.clock.monotonic());
+        let Some((device, epoch)) = due else { return false };
+        // A confirmed placement and a repaired mapping have a new epoch.
+        let Some(mapping) =
+            self.term.mapping(&device).ok().flatten().filter(|mapping| mapping.epoch == epoch)
+        else {
+            self.term.repeats.lock().cancel(&device);
+            return true;
+        };
+        match lane.work {
+            Work::Placement { reads_registry } => {
+                self.start_placement_check(&device, epoch, lane, reads_registry)
+            }
+            Work::Verification(trigger) => {
+                let has_budget = self.has_budget_for_repeat(&device, &mapping, trigger);
+                if has_budget {
+                    self.start_repeat(device, epoch, trigger);
+                }
+                has_budget
+            }
+            // The check charges the registry only after DPS has answered, so a lane starts one in each round.
+            Work::DeferredEvent => {
+                if self.has_spare_budgets(&mapping) {
+                    self.start_repeat(device, epoch, VerifyTrigger::Hint);
+                }
+                false
+            }
+        }
+    }
+
+    fn start_repeat(&self, device: DeviceId, epoch: Epoch, trigger: VerifyTrigger) {
+        if !self.term.repeats.lock().begin_attempt(&device, self.term.clock.monotonic()) {
+            return;
+        }
+        let verifier = self.clone();
+        // The check charges its first read at once. Otherwise the next one would count on the same budget.
+        self.term.spawn_eagerly("repeated-check", async move {
+            match trigger {
+                VerifyTrigger::Report => verifier.verify(&device, epoch).await,
+                VerifyTrigger::Hint => verifier.verify_device(&device).await,
+                _ => verifier.verify_now(trigger, &device, epoch).await,
+            };
+        });
+    }
+
+    /// An event keeps its share, so that a sweep or a move does not delay its retirement. Other repeats leave the reserve
+    /// to the apps that wait.
+    fn has_budget_for_repeat(&self, device: &DeviceId, mapping: &Mapping, trigger: VerifyTrigger) -> bool {
+        let snapshot = self.term.directory.newest();
+        let Ok(scope) = served_scope(&snapshot, mapping) else { return true };
+        let azure = &self.term.azure;
+        if trigger == VerifyTrigger::Hint {
+            return azure
+                .check_registration_budget(scope, self.dps_priority(trigger, device, mapping))
+                .is_ok();
+        }
+        is_spare(&azure.dps_gate(scope))
+    }
+
+    /// A backlog of events must not take the budgets from the apps that wait.
+    fn has_spare_budgets(&self, mapping: &Mapping) -> bool {
+        let snapshot = self.term.directory.newest();
+        let azure = &self.term.azure;
+        let hub = mapping.hub.and_then(|no| snapshot.topology().hub(no));
+        let scope = served_scope(&snapshot, mapping).ok();
+        hub.is_none_or(|hub| is_spare(&azure.registry_gate(hub)))
+            && scope.is_none_or(|scope| is_spare(&azure.dps_gate(scope)))
+    }
+
+    /// Queues an event whose check has not run, or has failed for now.
+    ///
+    /// An S1 hub's registry has budget for about five events at once. An event can also meet an app's report in flight,
+    /// which retires nothing. The device would otherwise keep its hub until the next sweep.
+    pub(super) fn defer_if_unchecked(&self, device: &DeviceId, verification: &Verification) {
+        if let Finding::NotVerified { cause, .. } = &verification.finding
+            && cause.is_temporary()
+            && let Ok(Some(mapping)) = self.term.mapping(device)
+        {
+            self.term.repeats.lock().defer_event(device, &mapping, self.term.clock.monotonic());
+        }
+    }
+
+    /// Queues the repeat of a check that could not decide, or cancels the one that this check has made needless.
+    pub(super) fn schedule_repeat(&self, device: &DeviceId, check: &Check, verification: &Verification) {
+        let readings = &check.readings;
+        if check.purpose == VerifyTrigger::Move || verification.failed_read().is_some() {
+            return;
+        }
+        let lag_left = lag_left(readings.first_miss_ms, self.term.clock.now_ms());
+        if verification.awaits_proof {
+            return self.queue_repeat(device, check.purpose, Some(lag_left));
+        }
+        let Ok(Some(mapping)) = self.term.mapping(device) else { return };
+        // A sweep meets the same absent devices every day. It repeats a check only to retire one.
+        let may_have_just_moved = matches!(check.purpose, VerifyTrigger::Report | VerifyTrigger::Hint)
+            && mapping.status == Status::Assigned
+            && readings.dps == DpsReading::Recorded
+            && !readings.outlasts_lag();
+        // A migration polls its own members.
+        let is_polled = MoveState::pending(self.term.directory.newest().migrations(), &mapping).is_some();
+        if readings.dps == DpsReading::Assigning && !is_polled {
+            self.queue_repeat(device, check.purpose, None);
+        } else if may_have_just_moved && !is_polled {
+            self.queue_repeat(device, check.purpose, Some(lag_left));
+        } else {
+            self.term.repeats.lock().finish_verification(device, check.purpose);
+        }
+    }
+
+    pub(super) fn queue_repeat(&self, device: &DeviceId, trigger: VerifyTrigger, lag_left: Option<Duration>) {
+        let Ok(Some(mapping)) = self.term.mapping(device) else { return };
+        self.term.repeats.lock().add_verification(
+            device,
+            &mapping,
+            trigger,
+            lag_left,
+            self.term.clock.monotonic(),
+        );
+    }
+}
+
+fn is_spare(gate: &Gate<'_>) -> bool {
+    gate.time_until_spare(1) == Ok(None) && gate.yield_to(MigrationSpec::is_evacuation).is_ok()
+}
