@@ -77,6 +77,7 @@ impl Sim {
         for (name, ms) in [(Trait::Lags, 1_000), (Trait::LagsLonger, 4_900)] {
             if self.has(name) {
                 self.tell_azure(Command::Lie { service: DPS.to_owned(), ms });
+                self.tell_azure(Command::QueryLag { hub: DPS.to_owned(), ms: 4 * ms });
             }
         }
         // `mappings` checks these changes more closely than the checker of histories can.

@@ -30,6 +30,7 @@ impl Sim {
     pub fn check_end_state(&mut self, migrations: &[v1::Migration]) -> Vec<Device> {
         // The test's own reads must be current.
         self.tell_azure(Command::Lie { service: DPS.to_owned(), ms: 0 });
+        self.tell_azure(Command::QueryLag { hub: DPS.to_owned(), ms: 0 });
         // Only the last migration of a device says where it is now.
         let members = Vec::from_iter(migrations.iter().flat_map(|migration| self.members(migration)));
         let mut members: BTreeMap<_, _> =

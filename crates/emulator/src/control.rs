@@ -47,8 +47,12 @@ pub enum Command {
         service: String,
         ms: u64,
     },
-    /// Sets how long a hub's queries lag behind its registry.
-    QueryLag { hub: String, ms: u64 },
+    /// Sets how long a hub's queries lag behind its registry, or the pages of a group behind its registrations.
+    QueryLag {
+        /// The host of a hub or a DPS instance.
+        hub: String,
+        ms: u64,
+    },
     /// Sets how long an assignment takes.
     Assigning { dps: String, ms: u64 },
     /// Sets which hub holds a device's identity during reprovisioning.
@@ -244,8 +248,14 @@ impl Command {
                     Ok(Value::Null)
                 }
                 Command::QueryLag { hub, ms } => {
-                    let index = hub_index(&hub)?;
-                    world.hubs[index].set_query_lag(bounded_ms("ms", ms)?);
+                    let lag = bounded_ms("ms", ms)?;
+                    match dps_index(&hub) {
+                        Ok(index) => world.dps[index].set_query_lag(lag),
+                        Err(_) => {
+                            let index = hub_index(&hub)?;
+                            world.hubs[index].set_query_lag(lag);
+                        }
+                    }
                     Ok(Value::Null)
                 }
                 Command::Assigning { dps, ms } => {

@@ -61,6 +61,9 @@ pub(crate) struct Dps {
     staleness: Duration,
     pub(crate) stale_registrations: StaleValues<DpsKey, Registration>,
     pub(crate) stale_enrollments: StaleValues<DpsKey, Enrollment>,
+    /// Injected fault: a group's pages show the previous registration for this long after a change.
+    query_lag: Duration,
+    stale_for_queries: StaleValues<DpsKey, Registration>,
 }
 
 /// Inputs that service API operations need in addition to the instance.
@@ -119,6 +122,8 @@ impl Dps {
             staleness: Duration::ZERO,
             stale_registrations: Default::default(),
             stale_enrollments: Default::default(),
+            query_lag: Duration::ZERO,
+            stale_for_queries: Default::default(),
         }
     }
 
@@ -164,10 +169,17 @@ impl Dps {
         self.stale_enrollments.clear();
     }
 
+    /// Sets the lag of a group's pages for future changes. Earlier changes become visible immediately.
+    pub(crate) fn set_query_lag(&mut self, lag: Duration) {
+        self.query_lag = lag;
+        self.stale_for_queries.clear();
+    }
+
     /// Records the current value for stale reads. Call this before changing a registration.
     pub(crate) fn record_previous_registration(&mut self, key: &DpsKey, now: Time) {
         let registrations = &self.registrations;
         self.stale_registrations.record(key, || registrations.get(key).cloned(), self.staleness, now);
+        self.stale_for_queries.record(key, || registrations.get(key).cloned(), self.query_lag, now);
     }
 
     /// Returns an enrollment without its keys. An individual enrollment includes its registration state.

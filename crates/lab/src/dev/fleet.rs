@@ -42,11 +42,14 @@ pub(super) async fn start(
     let [first, second] = HUBS;
     let devices = args.devices;
     let group = if args.group { format!("enrollment_group = '{GROUP}'") } else { String::new() };
+    // Users report pages of 100 rows, and the pages of a group decide how fast Berth follows its moves.
+    let pages = if args.group { "switches.query_page_max = 100" } else { "" };
     let config = format!(
         "listen = '{emulator_https}'
         listen_http = '{emulator_http}'
         control.enabled = true
         throttle.enabled = false
+        {pages}
         bearers = [{{ token = '{TOKEN}' }}]
         hubs = [
             {{ host = '{first}', tier = 'S3', policies = [{{ name = 'iothubowner', primary_key = '{KEY}' }}] }},

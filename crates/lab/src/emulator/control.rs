@@ -26,7 +26,7 @@ pub(crate) enum ControlCommand {
     Outage(OutageArgs),
     /// Make a service return stale reads for a time after each change
     Lie(ServiceArgs),
-    /// Make a hub's query results lag behind its registry
+    /// Make a hub's query results, or the pages of a DPS instance's groups, lag behind each change
     QueryLag(ServiceArgs),
     /// Set how long a DPS instance takes to assign a device
     Assigning(ServiceArgs),

@@ -75,7 +75,7 @@ impl Dps {
         self.set_group(&key, group.as_deref());
     }
 
-    /// The registrations of an enrollment group.
+    /// The registrations of an enrollment group. A row can lag, but a deleted one vanishes at once.
     pub(crate) fn query_registrations(
         &self,
         group: &str,
@@ -90,7 +90,10 @@ impl Dps {
         let from = page_start(request)?;
         let members = self.members.get(&DpsKey::new(group)).into_iter();
         let members = members.flat_map(|members| members.range((from.clone(), Bound::Unbounded)));
-        let rows = members.filter_map(|key| Some((key, self.registrations.get(key)?)));
+        let rows = members.filter_map(|key| {
+            let previous = self.stale_for_queries.get(key, env.now);
+            Some((key, previous.unwrap_or_else(|| self.registrations.get(key))?))
+        });
         let rows =
             rows.map(|(key, registration)| (key.text().to_owned(), Value::Object(registration.record())));
         Ok(page::take_page(rows, rows_max(request, env.switches), "DeviceRegistration"))
