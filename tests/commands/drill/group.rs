@@ -20,7 +20,9 @@ pub fn confirms_move_and_changes_no_other_group(site: &Site) {
     output.assert_exit(0, &["an enrollment group"]);
     let confirmed = with_status(&output, "CONFIRMED");
     let confirmed = names(&confirmed);
-    for name in ["group-move", "lookup", "twin", "disabled-move", "record-deletion", "existing-keys"] {
+    for name in
+        ["group-move", "group-page", "lookup", "twin", "disabled-move", "record-deletion", "existing-keys"]
+    {
         assert!(confirmed.contains(name), "{name}: {}", output.out);
     }
     assert!(!confirmed.contains("reprovisioning") && !output.out.contains("stopped early"), "{}", output.out);

@@ -204,6 +204,19 @@ impl Azure {
         found(self.dps.registration(&self.id).await)
     }
 
+    /// Describes the device's row in its group's listing, unless that has `hub` and the time of the record.
+    pub async fn other_group_row(&self, hub: &Hub) -> Result<Option<String>, AzureError> {
+        let updated = self.record().await?.and_then(|record| record.last_updated_date_time_utc);
+        let mut pages = std::pin::pin!(self.dps.registrations(&self.group_id, Query::new("*")));
+        let row = pages.try_next().await?.and_then(|page| page.items.into_iter().next());
+        let Some(row) = row else { return Ok(Some("the group's page omits the device".to_owned())) };
+        if !row.assigned_hub.is_some_and(|named| hub.is(&named)) {
+            return Ok(Some(format!("the group's page does not name {}", hub.name)));
+        }
+        let has_time = updated.is_some() && row.last_updated_date_time_utc == updated;
+        Ok((!has_time).then(|| "the group's page lacks the time of the registration".to_owned()))
+    }
+
     pub async fn has_identity(&self, hub: &Hub) -> Result<bool, AzureError> {
         Ok(found(hub.service.identity(&self.device_id).await.map(drop))?.is_some())
     }
@@ -353,7 +366,7 @@ impl From<AzureError> for Failure {
             "get enrollment" | "get group" => ("dps", "EnrollmentRead"),
             "put enrollment" | "delete enrollment" | "get attestation" => ("dps", "EnrollmentWrite"),
             "put group" | "delete group" => ("dps", "EnrollmentWrite"),
-            "get registration" => ("dps", "RegistrationStatusRead"),
+            "get registration" | "query registrations" => ("dps", "RegistrationStatusRead"),
             "delete registration" => ("dps", "RegistrationStatusWrite"),
             "get identity" => ("hub", "RegistryRead"),
             "put identity" | "delete identity" => ("hub", "RegistryWrite"),

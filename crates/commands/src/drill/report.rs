@@ -126,8 +126,13 @@ pub(super) const GROUP_MOVE: Assumption = Assumption {
     text: "A member of a group follows a change of the group's hubs.",
     consequence: "Pointing a group at a hub does not move its devices, so do not migrate groups in that way.",
 };
+pub(super) const GROUP_PAGE: Assumption = Assumption {
+    name: "group-page",
+    text: "The page of a group shows a member's new hub, with the time of its registration.",
+    consequence: "Berth reads each moved member on its own, so it follows a large unannounced move slowly.",
+};
 
-const CHECKED: [Assumption; 22] = [
+const CHECKED: [Assumption; 23] = [
     FIELDS,
     REPROVISIONING,
     RECORD,
@@ -150,10 +155,11 @@ const CHECKED: [Assumption; 22] = [
     EXISTING_KEYS,
     CONFIGURATION_RIGHT,
     GROUP_MOVE,
+    GROUP_PAGE,
 ];
 
 /// The name and text of each assumption that no drill checks, and the reason.
-const UNCHECKED: [[&str; 3]; 13] = [
+const UNCHECKED: [[&str; 3]; 15] = [
     [
         "hub-down",
         "Without a registration record, a device can register while its old hub is down.",
@@ -198,6 +204,16 @@ const UNCHECKED: [[&str; 3]; 13] = [
         "dps-lag",
         "A read of DPS shows each change within five seconds.",
         "one device cannot show the longest lag",
+    ],
+    [
+        "page-lag",
+        "A group's page lags too briefly for a device to leave its hub and return.",
+        "one device cannot show the longest lag",
+    ],
+    [
+        "page-quota",
+        "A page of a group costs one DPS operation.",
+        "a test would use up the quota of your devices",
     ],
     [
         "connection-state",

@@ -37,6 +37,7 @@ enum Expected<'a> {
     /// A query with this condition finds the device.
     Queried(&'a Hub, &'a str),
     Key(&'a Hub),
+    GroupRow(&'a Hub),
 }
 
 impl Drill {
@@ -46,7 +47,9 @@ impl Drill {
             findings.skip(&report::FIELDS, "Berth does not update a group");
             findings.skip(&report::REPROVISIONING, "the drill ran with --group");
         } else {
-            findings.skip(&report::GROUP_MOVE, "the drill ran without --group");
+            for assumption in [report::GROUP_MOVE, report::GROUP_PAGE] {
+                findings.skip(&assumption, "the drill ran without --group");
+            }
         }
         self.begin(1, &format!("register the device at {}", from.name))?;
         let (first_etag, original) = self.register_first().await?;
@@ -285,6 +288,9 @@ impl Drill {
 
     async fn check_move(&self, old: &Hub, new: &Hub, findings: &mut Findings) -> Result<(), Failure> {
         findings.record(&report::RECORD, self.await_state(Expected::Record(new)).await?);
+        if self.args.group {
+            findings.record(&report::GROUP_PAGE, self.await_state(Expected::GroupRow(new)).await?);
+        }
         findings.record(&report::OLD_IDENTITY, self.await_state(Expected::NoIdentity(old)).await?);
         findings.require(&report::LOOKUP, self.await_state(Expected::Lookup(new)).await?)
     }
@@ -452,7 +458,7 @@ impl Drill {
             if difference.is_none() || is_last {
                 return Ok(difference);
             }
-            let is_query = matches!(expected, Expected::Queried(..));
+            let is_query = matches!(expected, Expected::Queried(..) | Expected::GroupRow(_));
             tokio::time::sleep(if is_query { QUERY_INTERVAL } else { POLL_INTERVAL }).await;
             self.check_signal()?;
         }
@@ -467,6 +473,7 @@ impl Drill {
                 Err(error @ AzureError::Refused { .. }) => Some(error.to_string()),
                 found => (!found?).then(|| format!("the query at {} omits the device", hub.name)),
             },
+            Expected::GroupRow(hub) => self.azure.other_group_row(hub).await?,
             Expected::Key(hub) => {
                 (!self.azure.has_enrollment_key(hub).await?).then(|| format!("{} has other keys", hub.name))
             }
