@@ -96,6 +96,18 @@ class Events(unittest.TestCase):
         for device in DEVICES:
             self.assert_moved(device)
 
+    def test_move_costs_one_read_in_either_order(self) -> None:
+        before = self.count_reads()
+        for number, device in enumerate(DEVICES):
+            self.move(device)
+            messages = [event("DeviceDeleted", device, self.old), event("DeviceCreated", device, self.new)]
+            for message in messages if number % 2 else reversed(messages):
+                self.events.send_message(message)
+        self.drain()
+        for device in DEVICES:
+            self.assert_moved(device)
+        self.assertEqual(self.count_reads() - before, len(DEVICES))
+
     def test_event_before_the_record(self) -> None:
         before = self.count_reads()
         self.events.send_message(event("DeviceCreated", DEVICES[0], self.new))

@@ -10,6 +10,7 @@ import logging
 import os
 import time
 from http.client import HTTPException
+from typing import Any
 from urllib.error import HTTPError
 from urllib.parse import quote
 from urllib.request import Request, urlopen
@@ -43,15 +44,32 @@ def read_event(content: str) -> tuple[str, str, bool]:
     raise ValueError("it is not one DeviceCreated or DeviceDeleted event")
 
 
-def reconcile(device: str, hub: str, is_created: bool, attempt: int) -> bool:
-    """Returns True if Berth's finding is final."""
-    url = f"{os.environ.get('BERTH_URL', 'http://127.0.0.1:7400')}/v1/devices/{quote(device, safe='')}/reconcile"
-    request = Request(url, b"{}", {"Content-Type": "application/json"})
+def call(device: str, action: str = "") -> Any:
+    """Reads the device's mapping, or posts an action."""
+    url = f"{os.environ.get('BERTH_URL', 'http://127.0.0.1:7400')}/v1/devices/{quote(device, safe='')}{action}"
+    request = Request(url, b"{}" if action else None, {"Content-Type": "application/json"})
     if token := os.environ.get("BERTH_TOKEN"):
         request.add_unredirected_header("Authorization", f"Bearer {token.strip()}")
+    with urlopen(request, timeout=20) as response:
+        return json.load(response)
+
+
+def is_known(device: str, hub: str, is_created: bool) -> bool:
+    """Returns True if the mapping already reflects the event. A move raises two events, and one check is enough."""
     try:
-        with urlopen(request, timeout=20) as response:
-            result = json.load(response)
+        mapping = call(device)
+    except HTTPError as error:
+        # The check adds an unknown device, and tells an invalid ID from other errors.
+        if error.code in (400, 404):
+            return False
+        raise
+    return mapping["status"] == "ASSIGNED" and str(mapping["hub"]).startswith(f"{hub}.") == is_created
+
+
+def reconcile(device: str, hub: str, is_created: bool, attempt: int) -> bool:
+    """Returns True if Berth's finding is final."""
+    try:
+        result = call(device, "/reconcile")
     except HTTPError as error:
         problem = error.read()
         if b'"INVALID_ARGUMENT"' in problem:
@@ -78,7 +96,7 @@ def handle(message: QueueMessage, events: QueueClient, unreadable: QueueClient) 
         if not is_created and attempt == 1:
             events.update_message(message, visibility_timeout=DELETION_DELAY_SECONDS)
             return
-        is_final = reconcile(device, hub, is_created, attempt)
+        is_final = is_known(device, hub, is_created) or reconcile(device, hub, is_created, attempt)
     except (OSError, HTTPException) as error:
         logging.warning("cannot pass message %s to Berth: %s", message.id, error)
         is_final = False
