@@ -61,7 +61,7 @@ struct Options {
     #[arg(long, value_name = "PATH")]
     baseline: Vec<String>,
     /// Kinds of gateway in the comparisons with a cache
-    #[arg(long, value_delimiter = ',', default_value = "cache,shared,follow,gateway")]
+    #[arg(long, value_delimiter = ',', default_value = "cache,shared,listing,follow,gateway")]
     sides: Vec<moves::Side>,
     /// `cargo bench` passes this flag.
     #[arg(long, hide = true)]
@@ -126,6 +126,8 @@ enum Measurement {
     Evacuation,
     /// Calls to 1,000 devices that moved without Berth, against a cache
     Unannounced,
+    /// Calls to the 3,000 of a group's 6,000 members that moved without Berth, against a cache
+    Surge,
     /// Calls to a healthy stamp beside a stamp in trouble, against a quiet period; exits with 1 if they suffer
     SickStamp,
     /// Import, restart and catch-up with 10 times the devices

@@ -26,12 +26,13 @@ const MARGIN: Duration = Duration::from_secs(10);
 
 /// Runs mostly wait, so this many overlap on two cores.
 const OVERLAP: usize = 3;
-const CASES: [Case; 5] = [
+const CASES: [Case; 6] = [
     Case { measurement: Measurement::Handover, title: "handover", devices: 10, gateways: 4 },
     Case { measurement: Measurement::SlowDps, title: "handover with a slow DPS", devices: 10, gateways: 4 },
     Case { measurement: Measurement::Crowd, title: "large handover", devices: 150, gateways: 1 },
     Case { measurement: Measurement::Evacuation, title: "evacuation", devices: 10, gateways: 4 },
     Case { measurement: Measurement::Unannounced, title: "unannounced moves", devices: 1_000, gateways: 4 },
+    Case { measurement: Measurement::Surge, title: "moves in a group", devices: 6_000, gateways: 1 },
 ];
 
 #[derive(Clone, Copy)]
@@ -42,19 +43,26 @@ struct Case {
     gateways: usize,
 }
 
+impl Case {
+    /// A surge has one gateway, so its cache is shared. Only a surge has a group to list.
+    fn includes(self, side: Side) -> bool {
+        side != if self.measurement == Measurement::Surge { Side::Cache } else { Side::Listing }
+    }
+}
+
 type Figures = Vec<(&'static str, f64)>;
 
 pub async fn run(binary: &str, options: &Options) {
     for case in CASES.into_iter().filter(|case| options.includes(case.measurement)) {
-        let sides = (0..options.rounds).flat_map(|_| options.sides.iter().copied());
-        let runs = stream::iter(sides).map(async |side| {
+        let sides = Vec::from_iter(options.sides.iter().copied().filter(|side| case.includes(*side)));
+        let runs = stream::iter((0..options.rounds).flat_map(|_| sides.clone())).map(async |side| {
             let run = tokio::spawn(measure(binary.to_owned(), case, side));
             (side, run.await.unwrap())
         });
         let results: Vec<_> = runs.buffer_unordered(OVERLAP).collect().await;
-        for (row, (name, _)) in results[0].1.iter().enumerate() {
+        for (row, (name, _)) in results.iter().take(1).flat_map(|(_, figures)| figures).enumerate() {
             println!("{}: {name}", case.title);
-            for side in &options.sides {
+            for side in &sides {
                 let runs = results.iter().filter(|run| run.0 == *side);
                 let mut values = Vec::from_iter(runs.map(|(_, figures)| figures[row].1));
                 values.sort_by(f64::total_cmp);
@@ -66,8 +74,9 @@ pub async fn run(binary: &str, options: &Options) {
 
 async fn measure(binary: String, case: Case, side: Side) -> Figures {
     // The caches never call the cluster, and one node takes less CPU time.
-    let nodes = if matches!(side, Side::Cache | Side::Shared) { 1 } else { 3 };
-    let dev = Dev::start(&binary, nodes, case.devices).await;
+    let nodes = if matches!(side, Side::Follow | Side::Gateway) { 3 } else { 1 };
+    let flags: &[&str] = if case.measurement == Measurement::Surge { &["--group"] } else { &[] };
+    let dev = Dev::start(&binary, nodes, case.devices, flags).await;
     // A new leader's budgets start empty, and fill in this time.
     sleep(5 * SECOND).await;
     let instances = if side == Side::Shared { 1 } else { case.gateways };
@@ -82,7 +91,12 @@ async fn measure(binary: String, case: Case, side: Side) -> Figures {
         }
         Measurement::Crowd => handover(&dev, &gateways, 80).await,
         Measurement::Evacuation => evacuation(&dev, &gateways).await,
-        _ => unannounced(&dev, &gateways).await,
+        Measurement::Surge => {
+            // A row must be newer than the import by the margin for clock skew.
+            sleep(MINUTE).await;
+            unannounced(&dev, &gateways, Vec::from_iter((0..dev.devices).step_by(2))).await
+        }
+        _ => unannounced(&dev, &gateways, Vec::from_iter(0..dev.devices)).await,
     };
     let counts = dev.counts().await.since(&before);
     let failures = Counts::from_iter(outcomes.iter().flatten().filter_map(|outcome| outcome.failure.clone()));
@@ -142,11 +156,10 @@ async fn evacuation(dev: &Dev, gateways: &[Arc<Gateway>]) -> (Outcomes, Figures)
     (outcomes, figures)
 }
 
-/// Each gateway calls each device once a minute, until it succeeds. Later operations would not read DPS.
-async fn unannounced(dev: &Dev, gateways: &[Arc<Gateway>]) -> (Outcomes, Figures) {
-    dev.move_all_without_berth().await;
-    let started = SystemTime::now();
-    let outcomes = for_each_pair(dev, gateways, MINUTE, async |gateway, device| {
+/// Each gateway calls each moved device once a minute, until it succeeds. Later operations would not read DPS.
+async fn unannounced(dev: &Dev, gateways: &[Arc<Gateway>], moved: Vec<usize>) -> (Outcomes, Figures) {
+    dev.move_without_berth(&moved).await;
+    let outcomes = for_each_pair(&moved, gateways, MINUTE, async |gateway, device| {
         let mut ticks = tokio::time::interval(MINUTE);
         let mut outcomes = Vec::<Outcome>::new();
         while outcomes.last().is_none_or(|outcome| outcome.failure.is_some()) {
@@ -157,13 +170,19 @@ async fn unannounced(dev: &Dev, gateways: &[Arc<Gateway>]) -> (Outcomes, Figures
         outcomes
     })
     .await;
-    let figures = delays(&outcomes, &vec![started; dev.devices]);
+    // No side can shorten the time before an app's first call.
+    let wait = |pair: &Vec<Outcome>| pair[pair.len() - 1].ended.duration_since(pair[0].started).unwrap();
+    let waits = Vec::from_iter(outcomes.iter().map(|pair| wait(pair).as_secs_f64()));
+    let figures = vec![
+        ("mean seconds from the first call", waits.iter().sum::<f64>() / waits.len() as f64),
+        ("most seconds from the first call", waits.into_iter().fold(0.0, f64::max)),
+    ];
     (outcomes, figures)
 }
 
 /// An operation starts on time, even if the previous one still waits.
 async fn call_every_second(dev: &Dev, gateways: &[Arc<Gateway>], seconds: u32) -> Outcomes {
-    for_each_pair(dev, gateways, SECOND, move |gateway, device| async move {
+    for_each_pair(&Vec::from_iter(0..dev.devices), gateways, SECOND, move |gateway, device| async move {
         let gateway = &gateway;
         let operations = (0..seconds).map(|second| async move {
             sleep(second * SECOND).await;
@@ -176,15 +195,15 @@ async fn call_every_second(dev: &Dev, gateways: &[Arc<Gateway>], seconds: u32) -
 
 /// Starts each caller at a random time within `period`.
 async fn for_each_pair<F: Future<Output = Vec<Outcome>> + Send + 'static>(
-    dev: &Dev,
+    devices: &[usize],
     gateways: &[Arc<Gateway>],
     period: Duration,
     caller: impl Fn(Arc<Gateway>, usize) -> F,
 ) -> Outcomes {
     let mut callers = tokio::task::JoinSet::new();
     for gateway in gateways {
-        for device in 0..dev.devices {
-            let calls = caller(Arc::clone(gateway), device);
+        for device in devices {
+            let calls = caller(Arc::clone(gateway), *device);
             callers.spawn(async move {
                 sleep(period.mul_f64(rand::random())).await;
                 calls.await

@@ -8,6 +8,8 @@ use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::rt::TokioExecutor;
 use serde_json::Value;
 
+const CONTINUATION: &str = "x-ms-continuation";
+
 #[derive(Clone)]
 pub struct Service {
     client: Client<HttpConnector, String>,
@@ -25,14 +27,31 @@ impl Service {
         Self { client, address: address.to_owned(), authorization: authorization.to_owned() }
     }
 
-    /// Returns the status and the body. The status is 0 if no response arrives.
-    pub async fn send(&self, method: &str, host: &str, path: &str, body: &str) -> (u16, Value) {
-        let request = http::Request::builder()
+    fn request(&self, method: &str, host: &str, path: &str) -> http::request::Builder {
+        http::Request::builder()
             .method(method)
             .uri(format!("http://{}/{path}", self.address))
             .header("host", host)
             .header("authorization", &self.authorization)
-            .header("content-type", "application/json");
+            .header("content-type", "application/json")
+    }
+
+    /// Returns one page of a listing of DPS, and the token of the next.
+    pub async fn query(&self, host: &str, path: &str, continuation: Option<&str>) -> (Value, Option<String>) {
+        let mut request = self.request("POST", host, path);
+        if let Some(token) = continuation {
+            request = request.header(CONTINUATION, token);
+        }
+        let response =
+            self.client.request(request.body(r#"{"query":"*"}"#.to_owned()).unwrap()).await.unwrap();
+        assert_eq!(response.status(), 200);
+        let next = response.headers().get(CONTINUATION).map(|token| token.to_str().unwrap().to_owned());
+        (serde_json::from_slice(&response.collect().await.unwrap().to_bytes()).unwrap(), next)
+    }
+
+    /// Returns the status and the body. The status is 0 if no response arrives.
+    pub async fn send(&self, method: &str, host: &str, path: &str, body: &str) -> (u16, Value) {
+        let request = self.request(method, host, path);
         let Ok(response) = self.client.request(request.body(body.to_owned()).unwrap()).await else {
             return (0, Value::Null);
         };

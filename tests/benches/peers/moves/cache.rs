@@ -12,6 +12,9 @@ use super::dev::{DPS, Dev, SOURCE, device_id};
 use super::gateway::{HubFailure, Operation};
 use crate::service::Service;
 
+const GROUP: &str = "meters";
+const PAGE_ROWS: u32 = 100;
+
 pub struct Cache {
     azure: Service,
     /// The time between two reads of one device in DPS.
@@ -21,6 +24,9 @@ pub struct Cache {
     /// Reads take turns, so that one 429 delays them all.
     back_off: Mutex<BackOff>,
     pub reads: AtomicU32,
+    /// The number of misses at which the cache lists the group, once.
+    lists_after: Option<u32>,
+    misses: AtomicU32,
 }
 
 struct Entry {
@@ -42,6 +48,31 @@ impl Cache {
             entries: (0..dev.devices).map(entry).collect(),
             back_off: Mutex::new(BackOff { until: Instant::now(), next: SECOND }),
             reads: 0.into(),
+            lists_after: None,
+            misses: 0.into(),
+        }
+    }
+
+    /// Like Berth, the cache lists the group when its misses have cost as much as the pages will.
+    pub fn listing_group(self) -> Self {
+        Self { lists_after: Some(self.entries.len() as u32 / PAGE_ROWS), ..self }
+    }
+
+    async fn list_group(self: Arc<Self>) {
+        let path = format!("registrations/{GROUP}/query?api-version=2021-10-01");
+        let mut continuation = None;
+        loop {
+            self.reads.fetch_add(1, Ordering::Relaxed);
+            let (rows, next) = self.azure.query(DPS, &path, continuation.as_deref()).await;
+            for row in rows.as_array().unwrap() {
+                let (_, number) = row["deviceId"].as_str().unwrap().split_once('-').unwrap();
+                let mut entry = self.entries[number.parse::<usize>().unwrap()].lock().await;
+                row["assignedHub"].as_str().unwrap().clone_into(&mut entry.hub);
+            }
+            continuation = next;
+            if continuation.is_none() {
+                return;
+            }
         }
     }
 
@@ -70,6 +101,9 @@ impl Cache {
         let mut entry = self.entries[device].lock().await;
         if entry.read_at > since {
             return entry.hub.clone();
+        }
+        if self.lists_after == Some(self.misses.fetch_add(1, Ordering::Relaxed)) {
+            tokio::spawn(Arc::clone(&self).list_group());
         }
         loop {
             sleep_until(entry.read_at + self.interval).await;

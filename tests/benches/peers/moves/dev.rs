@@ -39,7 +39,7 @@ pub struct Dev {
 }
 
 impl Dev {
-    pub async fn start(binary: &str, nodes: usize, devices: usize) -> Self {
+    pub async fn start(binary: &str, nodes: usize, devices: usize, flags: &[&str]) -> Self {
         let _turn = STARTING.lock().await;
         let dir = tempfile::tempdir().unwrap();
         let mut command = Command::new(binary);
@@ -50,7 +50,7 @@ impl Dev {
             &format!("--nodes={nodes}"),
             &format!("--devices={devices}"),
         ]);
-        let mut process = Server::spawn(command.env("TMPDIR", dir.path()).stdout(Stdio::piped()));
+        let mut process = Server::spawn(command.args(flags).env("TMPDIR", dir.path()).stdout(Stdio::piped()));
         let stdout = BufReader::new(process.0.stdout.take().unwrap());
         let line = spawn_blocking(|| stdout.lines().next().unwrap().unwrap()).await.unwrap();
         let summary = serde_json::from_str(&line).unwrap();
@@ -103,25 +103,25 @@ impl Dev {
         ))
     }
 
-    pub async fn move_all_without_berth(&self) {
-        for id in (0..self.devices).map(device_id) {
+    pub async fn move_without_berth(&self, devices: &[usize]) {
+        for id in devices.iter().copied().map(device_id) {
             self.control(json!({ "command": "place", "dps": DPS, "registration_id": id, "hub": TARGET }))
                 .await;
         }
-        self.wait_for_arrivals().await;
+        self.wait_for_arrivals(devices.len()).await;
     }
 
-    async fn wait_for_arrivals(&self) {
+    async fn wait_for_arrivals(&self, devices: usize) {
         let arrived = eventually(|| async {
             let status = self.control(json!({ "command": "status" })).await;
-            (status["hubs"][1]["connected"] == self.devices).then_some(())
+            (status["hubs"][1]["connected"] == devices).then_some(())
         });
         arrived.await.expect("all devices connect to the target");
     }
 
     /// Returns the time at which each device connected to the target.
     pub async fn arrivals(&self) -> Vec<SystemTime> {
-        self.wait_for_arrivals().await;
+        self.wait_for_arrivals(self.devices).await;
         let mut times = Vec::new();
         for id in (0..self.devices).map(device_id) {
             let path = format!("devices/{id}?api-version=2021-04-12");

@@ -32,6 +32,8 @@ pub enum Side {
     Cache,
     /// One cache for all gateways
     Shared,
+    /// A shared cache that lists the group after many misses
+    Listing,
     Follow,
     Gateway,
 }
@@ -84,6 +86,7 @@ impl Gateway {
         let gateway = match side {
             Side::Cache => Self::Cache(Arc::new(Cache::new(dev, SECOND))),
             Side::Shared => Self::Cache(Arc::new(Cache::new(dev, SHARED_POLL))),
+            Side::Listing => Self::Cache(Arc::new(Cache::new(dev, SHARED_POLL).listing_group())),
             Side::Follow => Self::Follow { client: dev.client(), azure: dev.azure() },
             Side::Gateway => {
                 let (process, service) = dev.start_gateway().await;
