@@ -2,8 +2,11 @@
 
 mod absence;
 mod answers;
+mod backlog;
 mod copies;
+mod departures;
 mod dps_fallback;
+mod group_pages;
 mod offline;
 mod repeats;
 mod retired;

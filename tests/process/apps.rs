@@ -1,6 +1,7 @@
 //! Calls of apps through the clients, the agent and the gateway.
 
 pub mod agent;
+mod backlog;
 mod doubts;
 mod dps_fallback;
 mod failed_calls;

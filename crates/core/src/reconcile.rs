@@ -27,7 +27,7 @@ pub use enrollment::{
     EnrollmentVerdict, event_after_restore, judge_enrollment, judge_member_enrollment, judge_removed_member,
     judge_retired_in_group,
 };
-pub use judge::{judge, judge_connection};
+pub use judge::{judge, judge_connection, judge_group_row};
 pub use scopes::{OtherScope, judge_other_scope};
 pub use without_dps::{Presence, expected_move, locate};
 

@@ -1626,7 +1626,7 @@ pub struct FetchSnapshotRequest {}
 pub struct ForwardRequest {
     #[prost(
         oneof = "forward_request::Call",
-        tags = "1, 2, 3, 5, 6, 7, 12, 13, 14, 15, 20, 30"
+        tags = "1, 2, 3, 5, 6, 7, 12, 13, 14, 15, 20, 30, 31"
     )]
     pub call: ::core::option::Option<forward_request::Call>,
 }
@@ -1670,7 +1670,20 @@ pub mod forward_request {
         /// Tells the receiver which back-offs to observe if it becomes the leader. The response is empty.
         #[prost(message, tag = "30")]
         BackOffs(super::BackOffs),
+        /// Adds devices to the leader's backlog. The response is empty.
+        #[prost(message, tag = "31")]
+        RefusedReports(super::RefusedReports),
     }
+}
+/// The reports that a follower has refused because their scope had no budget.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct RefusedReports {
+    /// The reported epoch of each device ID.
+    #[prost(btree_map = "string, uint64", tag = "1")]
+    pub epochs: ::prost::alloc::collections::BTreeMap<
+        ::prost::alloc::string::String,
+        u64,
+    >,
 }
 /// Searches DPS for a device that is not in the directory.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

@@ -123,6 +123,17 @@ impl Verification {
         }
     }
 
+    /// Returns the scope whose spent or throttled budget has refused the check.
+    pub(crate) fn exhausted_scope(&self) -> Option<ScopeNo> {
+        match self.finding {
+            Finding::NotVerified {
+                cause: FailureCause::Throttled { scope } | FailureCause::BudgetSpent { scope, .. },
+                ..
+            } => scope,
+            _ => None,
+        }
+    }
+
     /// Turns `NotVerified` and `Superseded` into errors.
     pub fn into_result(self) -> QueryResult<Self> {
         match self.finding {

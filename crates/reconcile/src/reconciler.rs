@@ -7,6 +7,7 @@ mod hold;
 mod offline;
 pub mod sweeps;
 
+use std::collections::BTreeMap;
 use std::future::poll_fn;
 use std::ops::Deref;
 use std::sync::Arc;
@@ -44,6 +45,8 @@ pub struct Reconciler {
     /// The parts of the latest term in which this node has led.
     latest: Arc<Mutex<Arc<Leader>>>,
     exhausted_scopes: Arc<Mutex<ExhaustedScopes>>,
+    /// The next batch of a follower for the leader's backlog: the epoch of each device.
+    refused_reports: Arc<Mutex<BTreeMap<String, u64>>>,
     offline_reads: Arc<Mutex<OfflineLimit>>,
     offline_forwards: Arc<Mutex<OfflineLimit>>,
     sweeps: Arc<SweepControl>,
@@ -67,6 +70,7 @@ impl Reconciler {
             access,
             latest,
             exhausted_scopes: Arc::default(),
+            refused_reports: Arc::default(),
             offline_reads: Arc::new(Mutex::new(OfflineLimit::new(READS_PER_MINUTE))),
             offline_forwards: Arc::new(Mutex::new(OfflineLimit::new(FORWARDS_PER_MINUTE))),
             sweeps: Arc::default(),

@@ -10,6 +10,7 @@ pub mod enrolled_ids;
 pub mod epoch_cache;
 pub mod group_index;
 pub mod repeats;
+mod rows;
 mod sweep_results;
 
 use std::collections::{BTreeMap, BTreeSet};

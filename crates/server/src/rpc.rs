@@ -183,6 +183,10 @@ impl Api {
                 self.reconciler.adopt_back_offs(&back_offs);
                 return Ok(peer::ForwardResponse::default());
             }
+            Some(peer::forward_request::Call::RefusedReports(batch)) => {
+                self.reconciler.keep_reports(&batch);
+                return Ok(peer::ForwardResponse::default());
+            }
             None => return Err(ApiError::invalid("call", "is not supported by this version")),
         };
         Ok(peer::ForwardResponse { answer: Some(response), no_leave: None })

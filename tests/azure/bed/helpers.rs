@@ -28,6 +28,11 @@ pub fn some(count: u32) -> Vec<String> {
     ids("unit-", fleet_size()).step_by(20_000 / count as usize).collect()
 }
 
+/// Returns the first devices of a fleet.
+pub fn units(count: u32) -> Vec<String> {
+    ids("unit-", count).collect()
+}
+
 /// Returns the commands that a text prints in backticks, without the program and its connection flags.
 pub fn printed_commands(text: &str) -> Vec<&str> {
     let commands = text.split('`').filter_map(|part| part.strip_prefix("berth "));
@@ -198,6 +203,15 @@ impl AzureBed {
 
     /// Advances the clock until a state is reached, and returns the minutes that have passed.
     pub async fn within(&self, minutes_max: u32, is_done: impl AsyncFn() -> bool) -> f64 {
+        self.step_until(STEP, minutes_max, is_done).await
+    }
+
+    /// Like [`Self::within`], but returns seconds. Its steps are short enough to waste no leftover budget.
+    pub async fn soon(&self, minutes_max: u32, is_done: impl AsyncFn() -> bool) -> f64 {
+        self.step_until(Duration::from_secs(1), minutes_max, is_done).await * 60.0
+    }
+
+    async fn step_until(&self, step: Duration, minutes_max: u32, is_done: impl AsyncFn() -> bool) -> f64 {
         let started = self.clock.now().micros();
         loop {
             self.rest().await;
@@ -210,7 +224,7 @@ impl AzureBed {
                 "the wait has not ended in {minutes_max} minutes: {:?}",
                 self.azure.calls()
             );
-            self.clock.advance(STEP);
+            self.clock.advance(step);
         }
     }
 
@@ -296,6 +310,14 @@ impl AzureBed {
             observation: v1::HubObservation::NotFound.into(),
         };
         self.client.report(request).await.unwrap()
+    }
+
+    /// Reports each device once, all in the same instant, so that most find no budget.
+    pub async fn report_at_once(&self, devices: &[String]) {
+        let _hold = self.clock.hold();
+        for id in devices {
+            self.report_not_found(id).await;
+        }
     }
 
     /// Sends a hint, as the consumer of events does.

@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use berth_emulator::Command;
+use berth_emulator::{Clock, Command};
 use berth_proto::v1::{self, MappingStatus, NegativeKind, ReportFinding};
 
-use crate::bed::helpers::{A, B};
+use crate::bed::helpers::{A, B, units};
 use crate::bed::{AzureBed, DPS, ids};
 
 const ID: &str = "unit-000000";
@@ -183,4 +183,51 @@ async fn move_instructs_no_deleted_member_before_its_retirement() {
     // An instructed member would be retired only after five minutes.
     bed.within(1, async || bed.are_at(&[ID.to_owned()], None)).await;
     bed.stop().await;
+}
+
+/// Starts with deleted devices, and returns them. Ten further devices have moved.
+async fn with_deleted_and_moved(deleted: u32) -> (AzureBed, Vec<String>, Vec<String>) {
+    let bed = AzureBed::with_individuals(deleted + 10).await;
+    bed.berth(&format!("hub update {A} --tier S3")).await;
+    let mut deleted = units(deleted + 10);
+    let moved = deleted.split_off(deleted.len() - 10);
+    bed.place_all(&moved, B).await;
+    bed.delete_identities(&deleted, A).await;
+    bed.set_throttles(false).await;
+    bed.pass_minutes(1, 30).await;
+    (bed, deleted, moved)
+}
+
+#[tokio::test]
+async fn repeats_of_many_deletions_leave_the_budget_to_apps() {
+    let (bed, deleted, moved) = with_deleted_and_moved(200).await;
+    let hold = bed.clock.hold();
+    for id in &deleted {
+        bed.hint(id).await;
+    }
+    for step in 0..100 {
+        bed.clock.advance(Duration::from_millis(200));
+        bed.rest().await;
+        if step % 10 == 9 {
+            let response = bed.report_not_found(&moved[step / 10]).await;
+            assert_eq!(response.finding(), ReportFinding::Changed, "step {step}: {}", response.problem);
+        }
+    }
+    drop(hold);
+    bed.soon(2, async || bed.are_at(&deleted, None)).await;
+    bed.stop().await;
+}
+
+#[tokio::test]
+async fn second_readings_of_decommissioned_devices_leave_the_budget_to_moved_ones() {
+    let (bed, deleted, moved) = with_deleted_and_moved(24).await;
+    for id in &deleted {
+        bed.delete_record(id).await;
+    }
+    let _hold = bed.clock.hold();
+    bed.report_at_once(&deleted).await;
+    bed.clock.advance(Duration::from_millis(5_100));
+    bed.report_at_once(&deleted).await;
+    bed.report_at_once(&moved).await;
+    assert!(bed.are_at(&moved, Some(B)));
 }

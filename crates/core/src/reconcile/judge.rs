@@ -12,7 +12,7 @@ use super::{
 use crate::migration::{Member, MoveKind};
 use crate::{
     Assign, DeviceId, EvidenceSource, Hub, HubName, HubNo, Mapping, MemberEvent, Origin, Precondition,
-    RepairRule, Status, Timestamp, Topology,
+    RegistrationId, RepairRule, Status, Timestamp, Topology,
 };
 
 type Judgement = Result<Verdict, Unread>;
@@ -24,6 +24,26 @@ pub fn judge(topology: &Topology, input: &JudgeInput<'_>) -> Verdict {
         None => judge_unknown_device(topology, input),
     };
     judgement.unwrap_or_else(Verdict::from)
+}
+
+/// Returns the repair that a row of a group's page justifies without a second read. The row has the registration `id`.
+///
+/// A page can lag longer than a single read. A row that is not newer than the mapping could therefore undo a later reading,
+/// and send twin writes to a leftover.
+pub fn judge_group_row(topology: &Topology, input: &JudgeInput<'_>, id: &RegistrationId) -> Option<Assign> {
+    let mapping = input.mapping?;
+    let device = KnownDevice { topology, input, mapping };
+    // A second registration of the same device says nothing about the one that it uses.
+    let is_own_record = mapping.scope == Some(input.scope.no)
+        && mapping.registration.resolve(input.device).is_some_and(|own| own.same_as(id.as_str()));
+    let is_settled = mapping.status == Status::Assigned && mapping.member.is_none();
+    if !is_own_record || !is_settled || !device.is_newer(input.registration.updated()) {
+        return None;
+    }
+    match device.judge() {
+        Ok(Verdict::Write(assign)) if assign.hub.is_some() => Some(*assign),
+        _ => None,
+    }
 }
 
 struct KnownDevice<'a> {

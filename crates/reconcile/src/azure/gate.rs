@@ -250,6 +250,14 @@ impl<'a> Gate<'a> {
         })
     }
 
+    /// Returns true if a report could be paid from the budget that nothing else uses.
+    pub(crate) fn has_leftover(&self, count: u64) -> bool {
+        let admit = |budgets: &mut Budgets, now_ms| {
+            budgets.admit_report(self.rates[0], ReportRank::Last, count, now_ms)
+        };
+        matches!(self.with_budgets(admit), Ok(Ok(_)))
+    }
+
     /// Returns true if this is a DPS instance whose last call has failed.
     pub(crate) fn is_failing_dps(&self) -> bool {
         self.rates[0].0.scope().is_some_and(|scope| self.azure.dps_failures.of(scope).is_some())

@@ -1,4 +1,4 @@
-//! Pages of Azure's listings. Rows can be stale, so callers verify them before they change a mapping.
+//! Pages of Azure's listings. Rows can be stale, so only a row that is newer than a mapping may move its device.
 
 use berth_core::member_check::EnrollmentPolicy;
 use berth_core::reconcile::{ObservedIdentity, ObservedRegistration};

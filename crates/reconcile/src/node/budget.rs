@@ -89,6 +89,8 @@ pub enum BudgetKey {
     Polls(ScopeNo),
     /// The part of a scope's budget that sweeps may use beside an evacuation.
     Sweeps(ScopeNo),
+    /// The repeated checks that may start while a scope has no leftover budget.
+    Repeats(ScopeNo),
     /// The part of a scope's budget that confirms the placements of the allocation hook.
     Placements(ScopeNo),
     /// The part of a scope's budget that clients may be granted.
@@ -235,6 +237,7 @@ impl BudgetKey {
             | Self::ReadThrough(_)
             | Self::Polls(_)
             | Self::Sweeps(_)
+            | Self::Repeats(_)
             | Self::Placements(_)
             | Self::Grants(_)
             | Self::Registrations(_)

@@ -13,6 +13,7 @@ use tokio::time::timeout;
 
 use crate::azure::gate::Priority;
 use crate::node::directory::count_mappings;
+use crate::probes::departures::Departures;
 use crate::probes::hub_health::HubHealth;
 use crate::probes::lost_identities::LostIdentities;
 use crate::term::Term;
@@ -24,6 +25,7 @@ const HEALTHY_INTERVAL: Duration = Duration::from_mins(1);
 const FAILURES_MIN: u32 = 2;
 /// The registration that a probe of DPS reads. It need not exist.
 const PROBE_ID: &str = "berth-probe";
+const DEPARTURE_INTERVAL: Duration = Duration::from_secs(1);
 const CONCURRENCY_MAX: usize = 64;
 const SAMPLING_TIME_MAX: Duration = Duration::from_secs(10);
 
@@ -104,7 +106,17 @@ impl Outages {
             self.repeat(|probes_all| self.probe_scopes(probes_all)),
             // The check holds a snapshot. If it is cut off, it keeps its reads for the next round.
             self.repeat(|_| timeout(SAMPLING_TIME_MAX, self.lost_identities.check())),
+            self.watch_departures(),
         );
+    }
+
+    async fn watch_departures(&self) {
+        let mut departures = Departures::default();
+        loop {
+            self.term.clock.idle(DEPARTURE_INTERVAL).await;
+            let down = self.devices.lock().keys().map(|(hub, _)| *hub).collect();
+            departures.run_round(&self.term, &down).await;
+        }
     }
 
     /// Runs `check` in each round. Its argument is true once in each [`HEALTHY_INTERVAL`].

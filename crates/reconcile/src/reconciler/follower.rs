@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use berth_core::{Mapping, ScopeNo};
+use berth_core::{DeviceId, Epoch, Mapping, ScopeNo};
+use berth_edge::audit::side_effect;
 use berth_proto::convert::duration_message;
 use berth_proto::error::ApiError;
 use berth_proto::internal as peer;
@@ -13,8 +14,14 @@ use tokio::time::Instant;
 use super::Reconciler;
 use crate::node::budget::ReportRank;
 use crate::node::directory::served_scope;
-use crate::outcome::{FailureCause, Finding, Verification, overloaded_error};
+use crate::outcome::{Verification, overloaded_error};
+use crate::term::repeats::backlog::may_join_backlog;
 use crate::verify::priority::report_rank;
+
+/// A follower collects the devices of refused reports for this long.
+const BATCH_DELAY: Duration = Duration::from_millis(100);
+/// With the delay, this passes on 10,000 devices a second. DPS can check ten.
+const BATCH_MAX: usize = 1_000;
 
 impl Reconciler {
     /// Forwards a call to the leader. Fails with [`ApiError::NoQuorum`] if no leader can be reached.
@@ -35,13 +42,53 @@ impl Reconciler {
     /// Answers a report on a follower if the scope's budget is exhausted.
     ///
     /// `snapshot` must have passed a read barrier, so that this node knows the current leader.
-    pub fn answer_on_follower(&self, snapshot: &Snapshot, mapping: &Mapping) -> Option<Verification> {
+    pub fn answer_on_follower(
+        &self,
+        snapshot: &Snapshot,
+        device: &DeviceId,
+        mapping: &Mapping,
+    ) -> Option<Verification> {
         let scope = served_scope(snapshot, mapping).ok()?.no;
         let leadership = self.raft.leadership()?;
         let key = (scope, report_rank(snapshot, mapping));
         let verification = self.exhausted_scopes.lock().answer(leadership, key, Instant::now())?;
         self.metrics.record_unforwarded_report();
+        if may_join_backlog(mapping) {
+            self.pass_on(device, mapping.epoch);
+        }
         Some(verification)
+    }
+
+    /// Adds the device of a refused report to the next batch for the leader's backlog.
+    fn pass_on(&self, device: &DeviceId, epoch: Epoch) {
+        let mut batch = self.refused_reports.lock();
+        let is_first = batch.is_empty();
+        if batch.len() < BATCH_MAX {
+            batch.insert(device.to_string(), epoch.0);
+        }
+        drop(batch);
+        if !is_first {
+            return;
+        }
+        let reconciler = self.clone();
+        let send = async move {
+            tokio::time::sleep(BATCH_DELAY).await;
+            let epochs = std::mem::take(&mut *reconciler.refused_reports.lock());
+            let call = peer::forward_request::Call::RefusedReports(peer::RefusedReports { epochs });
+            // An older leader refuses the call. It keeps no backlog.
+            drop(reconciler.forward(peer::ForwardRequest { call: Some(call) }).await);
+        };
+        self.spawn("refused-reports", side_effect(send));
+    }
+
+    /// Adds a follower's batch to the leader's backlog.
+    pub fn keep_reports(&self, batch: &peer::RefusedReports) {
+        let Some(leader) = self.leader() else { return };
+        for (device, epoch) in batch.epochs.iter().take(BATCH_MAX) {
+            if let Ok(device) = DeviceId::parse(device) {
+                leader.verifier.keep_report(&device, Epoch(*epoch));
+            }
+        }
     }
 
     /// Forwards a report to the leader, and caches the response if the scope has no budget for its priority.
@@ -72,11 +119,7 @@ impl Reconciler {
 
 /// Returns the hint that lets a follower answer further reports for an exhausted scope itself.
 pub fn exhausted_scope_hint(verification: &Verification) -> Option<peer::NoLeave> {
-    let Finding::NotVerified { cause, .. } = &verification.finding else { return None };
-    let (FailureCause::Throttled { scope } | FailureCause::BudgetSpent { scope, .. }) = cause else {
-        return None;
-    };
-    let scope = (*scope)?;
+    let scope = verification.exhausted_scope()?;
     Some(peer::NoLeave {
         scope: scope.0.into(),
         retry_after: Some(duration_message(verification.retry_after)),

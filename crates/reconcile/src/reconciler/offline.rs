@@ -20,6 +20,7 @@ use crate::leader::Leader;
 use crate::node::directory::{feature_level, served_scope};
 use crate::outcome::{Finding, QueryResult};
 use crate::term::epoch_cache::EpochCache;
+use crate::verify::backlog::RecordCheck;
 
 pub(super) const READS_PER_MINUTE: u64 = 1;
 /// This exceeds the leader's rate, because a follower does not know which reads the leader skips or refunds.
@@ -86,7 +87,7 @@ impl Reconciler {
             side_effect(async move {
                 // The gate logs a failed read, and a later report repeats it.
                 let _ = match scope {
-                    Some(_) => reconciler.compare_offline(&leader, &device, mapping.epoch).await,
+                    Some(scope) => reconciler.compare_offline(&leader, scope, &device, mapping.epoch).await,
                     None => reconciler.check_arrival(&leader, &device, &mapping).await,
                 };
             }),
@@ -120,33 +121,21 @@ impl Reconciler {
         Ok(())
     }
 
-    /// Verifies the device only if DPS names another hub. A cached confirmation would delay a later "not found".
-    async fn compare_offline(&self, leader: &Leader, device: &DeviceId, epoch: Epoch) -> QueryResult<()> {
-        let query = leader.ids.device_query(VerifyTrigger::Report, device, epoch)?;
-        let record = leader
-            .term
-            .azure
-            .registration_record(&query.scope, &query.registration, Priority::Immediate)
-            .await?;
-        let Some(hub) =
-            record.and_then(|record| record.state.assigned_hub(query.snapshot.topology(), device))
-        else {
-            return Ok(());
-        };
-        if query.mapping.hub != Some(hub) {
-            leader.term.cache.forget_finding(device);
-            let verification = leader.verifier.verify(device, epoch).await;
-            let mut reads = self.offline_reads.lock();
-            let bucket = reads.bucket(Some(query.scope.no), self.clock.now_ms());
-            if verification.finding == Finding::Changed {
-                bucket.refund(1);
-                return Ok(());
-            }
-            // The verification has read DPS again.
-            bucket.take(1);
-            verification.into_result()?;
+    async fn compare_offline(
+        &self,
+        leader: &Leader,
+        scope: ScopeNo,
+        device: &DeviceId,
+        epoch: Epoch,
+    ) -> QueryResult<()> {
+        let check = leader.verifier.follow_record(device, epoch, Priority::Immediate).await?;
+        let mut reads = self.offline_reads.lock();
+        let now_ms = self.clock.now_ms();
+        match check {
+            RecordCheck::Repaired => reads.bucket(Some(scope), now_ms).refund(1),
+            RecordCheck::Kept => reads.skipped.put(device.clone(), epoch, (), CHECKED_TTL_MS, now_ms),
+            RecordCheck::Assigning | RecordCheck::NoHub => {}
         }
-        self.offline_reads.lock().skipped.put(device.clone(), epoch, (), CHECKED_TTL_MS, self.clock.now_ms());
         Ok(())
     }
 }

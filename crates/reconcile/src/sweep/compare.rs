@@ -16,8 +16,8 @@ pub const PLACEMENT_TTL_MS: u64 = 24 * 3_600_000;
 /// A device for which Azure and the directory may differ.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Suspect {
-    /// The mapping differs from a listing.
-    Mismatch(DeviceId),
+    /// The mapping differs from a listing. A row of DPS may have assigned the device to a hub.
+    Mismatch(DeviceId, Option<HubNo>),
     /// This hub lists an identity, but the device has another status, another hub or no mapping.
     Identity(HubNo, IdentityRow),
     /// DPS has assigned a hub, but the device has no mapping.
@@ -39,7 +39,7 @@ pub enum Suspect {
 impl Suspect {
     pub fn device(&self) -> &DeviceId {
         match self {
-            Self::Mismatch(device)
+            Self::Mismatch(device, _)
             | Self::Identity(_, IdentityRow { device, .. })
             | Self::Unmapped(device, ..)
             | Self::OtherScope(device, ..)
@@ -93,20 +93,17 @@ pub fn compare_registration(
     let Some(mapping) = mapping else {
         return has_hub.then(|| Suspect::Unmapped(device.clone(), registration.clone(), scope.no));
     };
-    let known = || Some(Suspect::Mismatch(device.clone()));
+    let named = dps_state.assigned_hub(topology, device);
+    let known = || Some(Suspect::Mismatch(device.clone(), named));
     if mapping.scope != Some(scope.no) {
         return has_hub.then(|| {
             Suspect::OtherScope(device.clone(), registration.clone(), scope.no, dps_state.updated())
         });
     }
     match dps_state {
-        ObservedRegistration::Assigned { hub, .. } => {
-            let named = topology.resolve_hub(hub).map(|hub| hub.no);
-            let agrees = named.is_some() && named == mapping.hub;
-            // The hub listing reveals whether the identity is disabled.
-            let is_registered = matches!(mapping.status, Status::Assigned | Status::Disabled);
+        ObservedRegistration::Assigned { .. } => {
             let stays_retired = mapping.is_retired() && !dps_state.follows(mapping);
-            if (agrees && is_registered) || stays_retired { None } else { known() }
+            if agrees_with_row(mapping, named) || stays_retired { None } else { known() }
         }
         ObservedRegistration::Disabled if mapping.status == Status::Disabled => None,
         ObservedRegistration::Assigning if mapping.status == Status::Enrolling => None,
@@ -118,6 +115,11 @@ pub fn compare_registration(
         ObservedRegistration::Failed { .. } if mapping.status == Status::Failed => None,
         _ => known(),
     }
+}
+
+/// Returns true if the device is registered at the hub that a row names. The hub's listing reveals whether it is disabled.
+pub fn agrees_with_row(mapping: &Mapping, named: Option<HubNo>) -> bool {
+    named.is_some() && named == mapping.hub && matches!(mapping.status, Status::Assigned | Status::Disabled)
 }
 
 pub fn compare_identity(hub: HubNo, row: &IdentityRow, mapping: Option<&Mapping>) -> Option<Suspect> {
@@ -155,7 +157,7 @@ pub fn compare_unlisted(
         expected_listings(device, mapping).filter(|(target, name)| listed.lacks(*target, name)).last()?;
     Some(match target {
         SweepTarget::Scope(_) => Suspect::Unlisted(device.clone()),
-        SweepTarget::Hub(_) => Suspect::Mismatch(device.clone()),
+        SweepTarget::Hub(_) => Suspect::Mismatch(device.clone(), None),
     })
 }
 

@@ -135,6 +135,6 @@ fn fits_transit(suspect: &Suspect, mapping: &Mapping) -> bool {
                 (row.identity.status() == Some(Status::Disabled)) == (mapping.status == Status::Disabled);
             has_same_status && [member.source, member.target].contains(hub)
         }
-        _ => matches!(suspect, Suspect::Mismatch(_) | Suspect::Unlisted(_)),
+        _ => matches!(suspect, Suspect::Mismatch(..) | Suspect::Unlisted(_)),
     }
 }

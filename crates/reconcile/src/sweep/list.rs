@@ -229,8 +229,10 @@ impl SweepRun {
                     &enrolled,
                     mapping.as_ref(),
                 );
-                if let Some(suspect) = suspect {
-                    self.queue(&snapshot, scope, &row.state, suspect, progress);
+                let Some(suspect) = suspect else { continue };
+                match self.term.judge_group_row(&snapshot, scope, &row) {
+                    Some(repair) => progress.additions.push((repair, suspect)),
+                    None => self.queue(&snapshot, scope, &row.state, suspect, progress),
                 }
             }
             self.finish_page(progress, page.next.is_none()).await?;
@@ -248,7 +250,7 @@ impl SweepRun {
         progress: &mut ListingProgress,
     ) {
         if let Suspect::Unmapped(_, id, _) | Suspect::OtherScope(_, id, ..) = &suspect
-            && let Some(assign) = self.judge_row(snapshot, scope, id, record)
+            && let Some(assign) = self.judge_new_row(snapshot, scope, id, record)
         {
             progress.additions.push((assign, suspect));
         } else {

@@ -8,7 +8,7 @@ use berth_store::machine::Snapshot;
 use futures_util::{Stream, StreamExt, TryStreamExt, stream};
 
 use super::awaited::AWAITED_MAX;
-use super::compare::{Suspect, is_expired_placement};
+use super::compare::{Suspect, agrees_with_row, is_expired_placement};
 use super::report::SweepPhase;
 use super::run::{SweepError, SweepRun, damaged};
 use crate::azure::gate::Priority;
@@ -68,13 +68,19 @@ impl SweepRun {
     async fn check_suspect(&self, suspect: Suspect) -> Result<(), SweepError> {
         let snapshot = self.term.directory.newest();
         let mapping = snapshot.device(suspect.device()).map_err(damaged)?;
+        // After a mass move, reports repair many suspects while they wait here.
+        if let (Suspect::Mismatch(_, named), Some(mapping)) = (&suspect, &mapping)
+            && agrees_with_row(mapping, *named)
+        {
+            return Ok(());
+        }
         if self.is_known(&snapshot, &suspect, mapping.as_ref()).await {
             return Ok(());
         }
         // The other checks are partial, so they do not count as the device's verification.
         let is_full = matches!(
             suspect,
-            Suspect::Mismatch(_)
+            Suspect::Mismatch(..)
                 | Suspect::Unlisted(_)
                 | Suspect::Identity(..)
                 | Suspect::ExpiredPlacement(_)
@@ -274,7 +280,9 @@ impl SweepRun {
         match self.term.azure.registration(&query.scope, &query.registration, Priority::Immediate).await {
             Ok(ObservedRegistration::Unassigned | ObservedRegistration::NotEnrolled) => {}
             Ok(_) => {
-                return self.verify_and_count(snapshot, &Suspect::Mismatch(device.clone()), mapping).await;
+                return self
+                    .verify_and_count(snapshot, &Suspect::Mismatch(device.clone(), None), mapping)
+                    .await;
             }
             // The next sweep retries.
             Err(_) => {
@@ -310,7 +318,7 @@ impl SweepRun {
                     suspects.push(Suspect::DisabledEnrollment(device))
                 }
                 DriftAspect::EnrolledHub if has_mapping => suspects.push(Suspect::EnrolledElsewhere(device)),
-                DriftAspect::Main if has_mapping => suspects.push(Suspect::Mismatch(device)),
+                DriftAspect::Main if has_mapping => suspects.push(Suspect::Mismatch(device, None)),
                 DriftAspect::OtherScope => {
                     let result = self
                         .retry(&[], || self.verifier.recheck_other_scope(&device, Priority::Spare))

@@ -118,6 +118,11 @@ impl Absences {
             .map_or(0, |absence| self.clock.now_ms().saturating_sub(absence.since_ms))
     }
 
+    /// Returns true if a check has missed the device, and DPS has shown no registration of it.
+    pub(crate) fn lacks_record(&self, device: &DeviceId, epoch: Epoch) -> bool {
+        self.absence(device, epoch, None).is_some_and(|absence| absence.registered.is_none())
+    }
+
     fn absence(&self, device: &DeviceId, epoch: Epoch, registered: Option<Timestamp>) -> Option<Absence> {
         let (absence, _) = self.absences.lock().get(device, epoch, self.clock.now_ms())?;
         (registered <= absence.registered).then_some(absence)

@@ -1,4 +1,7 @@
-//! Queues the devices that the leader checks again by itself: placements of the allocation hook, and unfinished checks.
+//! Queues the devices that the leader checks again by itself: placements of the allocation hook, unfinished checks, and
+//! the backlog of devices that may have moved.
+
+pub(crate) mod backlog;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::time::Duration;
@@ -12,12 +15,14 @@ pub(crate) const QUEUED_MAX: usize = 100_000;
 const PLACEMENT_AGE_MAX: Duration = Duration::from_hours(1);
 const PLACEMENT_DELAYS: Backoff = Backoff::new(Duration::from_secs(5), PLACEMENT_AGE_MAX);
 /// First checks of placements pause for this long when one finds DPS still assigning.
-const BACKLOG_PAUSE: Duration = Duration::from_secs(5);
+const STALL_PAUSE: Duration = Duration::from_secs(5);
 /// Pauses delay no check by more than this.
-const BACKLOG_DELAY_MAX: Duration = Duration::from_mins(1);
+const STALL_DELAY_MAX: Duration = Duration::from_mins(1);
 const VERIFICATION_DELAYS: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_mins(1));
 /// These span nine minutes.
 const VERIFICATIONS_MAX: u32 = 14;
+/// This outlasts a slow read, which would otherwise be sent twice.
+const BACKLOG_RETRY_DELAY: Duration = Duration::from_secs(20);
 /// A caller that was told when to ask again goes first, so that it sees the result of its own check.
 const CALLER_HEAD_START: Duration = Duration::from_millis(500);
 
@@ -29,6 +34,8 @@ pub(crate) enum Work {
     DeferredEvent,
     /// Confirms a placement. It reads the registry if the device may have had an identity before, which may be disabled.
     Placement { reads_registry: bool },
+    /// Reads the record of a device that may have moved, on leftover budget.
+    Backlog,
 }
 
 impl Work {
@@ -36,6 +43,7 @@ impl Work {
         match self {
             Self::Verification(trigger) => Some(trigger),
             Self::DeferredEvent => Some(VerifyTrigger::Hint),
+            Self::Backlog => Some(VerifyTrigger::Report),
             Self::Placement { .. } => None,
         }
     }
@@ -91,7 +99,9 @@ pub(crate) struct Repeats {
     /// Each lane is ordered by the time of the next check. The topology bounds the number of lanes.
     lanes: BTreeMap<Lane, BTreeSet<(Duration, DeviceId)>>,
     /// When a first check last found DPS still assigning.
-    backlogs: BTreeMap<Lane, Duration>,
+    stalls: BTreeMap<Lane, Duration>,
+    /// The entries of `by_device` that are [`Work::Backlog`]. They have a limit of their own.
+    backlog_len: usize,
 }
 
 impl Repeats {
@@ -175,28 +185,29 @@ impl Repeats {
             .is_some_and(|entry| entry.lane.work == Work::Placement { reads_registry: false })
     }
 
+    /// Returns the lanes that have a device.
     pub(crate) fn lanes(&self) -> Vec<Lane> {
-        self.lanes.keys().copied().collect()
+        self.lanes.iter().filter(|(_, devices)| !devices.is_empty()).map(|(lane, _)| *lane).collect()
     }
 
     /// Returns the device of a lane that has been due the longest.
     pub(crate) fn next_due(&self, lane: Lane, now: Duration) -> Option<(DeviceId, Epoch)> {
-        let is_paused = self.backlogs.get(&lane).is_some_and(|seen| now < *seen + BACKLOG_PAUSE);
-        let delay = if is_paused { BACKLOG_DELAY_MAX } else { Duration::ZERO };
+        let is_paused = self.stalls.get(&lane).is_some_and(|seen| now < *seen + STALL_PAUSE);
+        let delay = if is_paused { STALL_DELAY_MAX } else { Duration::ZERO };
         let (_, device) = self.lanes.get(&lane)?.first().filter(|(due, _)| *due + delay <= now)?;
         Some((device.clone(), self.by_device.get(device)?.epoch))
     }
 
     /// A hub's registry quota queues a burst of registrations, so the later ones are unfinished too.
-    pub(crate) fn note_backlog(&mut self, lane: Lane, now: Duration) {
+    pub(crate) fn note_stall(&mut self, lane: Lane, now: Duration) {
         if !lane.is_repeat {
-            self.backlogs.insert(lane, now);
+            self.stalls.insert(lane, now);
         }
     }
 
     /// Returns true if the lane should start its checks one by one, to find the end of the finished registrations.
-    pub(crate) fn has_backlog(&self, lane: Lane, now: Duration) -> bool {
-        self.backlogs.get(&lane).is_some_and(|seen| now < *seen + 4 * BACKLOG_PAUSE)
+    pub(crate) fn is_stalled(&self, lane: Lane, now: Duration) -> bool {
+        self.stalls.get(&lane).is_some_and(|seen| now < *seen + 4 * STALL_PAUSE)
     }
 
     /// Schedules the check after the one that starts now, in case that one fails. Returns false if none may start.
@@ -211,6 +222,7 @@ impl Repeats {
             }
             // The last attempt keeps its entry. Otherwise its own result would start the count again.
             _ if entry.attempts > VERIFICATIONS_MAX => return false,
+            Work::Backlog => now + BACKLOG_RETRY_DELAY,
             _ => now + VERIFICATION_DELAYS.delay(entry.attempts),
         };
         self.insert(device, entry);
@@ -227,13 +239,17 @@ impl Repeats {
 
     fn remove(&mut self, device: &DeviceId) -> Option<Entry> {
         let entry = self.by_device.remove(device)?;
+        self.backlog_len -= usize::from(entry.lane.work == Work::Backlog);
         self.lanes.get_mut(&entry.lane)?.remove(&(entry.due, device.clone()));
         Some(entry)
     }
 
     fn insert(&mut self, device: &DeviceId, entry: Entry) {
         self.remove(device);
-        if self.by_device.len() < QUEUED_MAX {
+        let is_backlog = entry.lane.work == Work::Backlog;
+        // `add_to_backlog` bounds the backlog.
+        if is_backlog || self.by_device.len() - self.backlog_len < QUEUED_MAX {
+            self.backlog_len += usize::from(is_backlog);
             self.by_device.insert(device.clone(), entry);
             self.lanes.entry(entry.lane).or_default().insert((entry.due, device.clone()));
         }

@@ -10,15 +10,16 @@ use berth_core::{
     Assign, Command, DeviceId, Epoch, EvidenceSource, Mapping, MemberEvent, MemberUpdate, MigrationAction,
     MigrationNo, MigrationStep, Outcome, Rejection, Status,
 };
+use berth_store::machine::Snapshot;
 use futures_util::future::BoxFuture;
 
 use super::Verifier;
 use super::absence::Check;
 use super::flights::device_flight_key;
 use super::priority::{priority_of, reporter_of};
-use crate::azure::gate::{Gate, Priority};
+use crate::azure::gate::{DPS_OPERATIONS, Gate, Priority};
 use crate::ids::DeviceQuery;
-use crate::node::directory::{directory_side, is_in_transit};
+use crate::node::directory::{directory_side, is_in_transit, served_scope};
 use crate::outcome::{Finding, Proof, QueryError, QueryResult, Verification};
 use crate::term::drift::list::{DriftAspect, is_second_identity};
 
@@ -42,6 +43,9 @@ impl Verifier {
                 && let Some(proof) = self.standing_proof(device, epoch)
             {
                 return Verification { retry_after: verification.retry_after, ..proof };
+            }
+            if verification.exhausted_scope().is_some() {
+                self.keep_report(device, epoch);
             }
             verification
         })
@@ -138,10 +142,26 @@ impl Verifier {
     ) -> Priority {
         let snapshot = self.term.directory.newest();
         // Repeated calls to deleted devices must leave budget for the devices that have moved.
-        if purpose == VerifyTrigger::Report && self.standing_proof(device, mapping.epoch).is_some() {
+        let is_deleted = || {
+            self.standing_proof(device, mapping.epoch).is_some()
+                || self.should_yield(&snapshot, device, mapping)
+        };
+        if purpose == VerifyTrigger::Report && is_deleted() {
             return Priority::ReadThrough(reporter_of(&snapshot, Some(mapping)));
         }
         priority_of(purpose, &snapshot, Some(mapping))
+    }
+
+    /// Returns true for the second reading of a device without a record, while other reports need the budget.
+    ///
+    /// Such a device is nearly always decommissioned, and each reading of it costs two operations. A device that a
+    /// migration or an operator has placed may have no record either, but apps expect it.
+    fn should_yield(&self, snapshot: &Snapshot, device: &DeviceId, mapping: &Mapping) -> bool {
+        mapping.member.is_none()
+            && mapping.evidence.source != EvidenceSource::Operator
+            && self.term.absences.lacks_record(device, mapping.epoch)
+            && served_scope(snapshot, mapping)
+                .is_ok_and(|scope| !self.term.azure.dps_gate(scope).has_leftover(DPS_OPERATIONS))
     }
 
     pub(crate) fn is_at_epoch(&self, device: &DeviceId, epoch: Epoch) -> bool {
@@ -166,6 +186,19 @@ impl Verifier {
         {
             return self.confirm_placement(query, &registration, ObservedIdentity::Unknown).await;
         }
+        self.apply_registration(query, registration, priority, check).await
+    }
+
+    /// Judges a reading of the device's own scope, and applies the verdict.
+    pub(super) async fn apply_registration(
+        &self,
+        query: &DeviceQuery,
+        registration: ObservedRegistration,
+        priority: Priority,
+        check: &mut Check,
+    ) -> QueryResult<Verification> {
+        let device = &query.device;
+        let epoch = query.mapping.epoch;
         self.read_twins_for_proof(query, &registration, check).await?;
         let judged = self.judge_with(query, &registration, &mut check.identities).await;
         let (verdict, proof) = judged.inspect_err(|error| {
@@ -300,6 +333,7 @@ impl Verifier {
                 let finding = absence.map_or(Finding::Confirmed, Finding::negative);
                 self.record_finding(query, epoch, Verification::new(finding, ttl_ms));
                 self.term.absences.forget(&query.device);
+                self.term.repeats.lock().leave_backlog(&query.device);
                 Ok(Verification::new(Finding::Changed, 0))
             }
             Ok(_) | Err(Rejection::EpochMismatch { .. } | Rejection::DeviceUnknown { .. }) => {

@@ -68,7 +68,7 @@ impl Verifier {
                 tracing::debug!(problem = error.problem, "cannot confirm a placement yet");
             }
         });
-        !repeats.has_backlog(lane, now)
+        !repeats.is_stalled(lane, now)
     }
 
     /// Charges both reads up front, so that a spent registry wastes no DPS call.
@@ -91,7 +91,7 @@ impl Verifier {
         let azure = &self.term.azure;
         let record = azure.registration_record(&query.scope, &query.registration, Priority::Charged).await?;
         if record.as_ref().is_some_and(|record| record.state == ObservedRegistration::Assigning) {
-            self.term.repeats.lock().note_backlog(lane, self.term.clock.monotonic());
+            self.term.repeats.lock().note_stall(lane, self.term.clock.monotonic());
         }
         let Some(record) = record.filter(|record| query.is_at_mapped_hub(&record.state)) else {
             if let Some(hub) = registry {

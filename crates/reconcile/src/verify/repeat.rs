@@ -4,6 +4,7 @@
 //! ask again: an event is sent once, and an app that reads the mirror has given up. An election drops the queue, and the
 //! next sweep covers its devices.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use berth_core::member_check::MoveState;
@@ -13,13 +14,17 @@ use berth_core::{DeviceId, Epoch, Mapping, Status};
 
 use super::Verifier;
 use super::absence::Check;
-use crate::azure::gate::Gate;
+use super::group_listing::GroupListings;
+use crate::azure::gate::{DPS_OPERATIONS, Gate, Priority};
+use crate::node::budget::BudgetKey;
 use crate::node::directory::served_scope;
 use crate::outcome::{Finding, Verification};
 use crate::term::absences::lag_left;
 use crate::term::repeats::{Lane, Work};
 
 const ROUND_INTERVAL: Duration = Duration::from_millis(200);
+/// Without leftover budget, a scope starts one repeat for this many operations of its budget.
+const REPEATS_ONE_IN: u64 = 20;
 
 impl Verifier {
     /// Never returns.
@@ -30,8 +35,10 @@ impl Verifier {
                 "cannot scan for placed devices; run a sweep to confirm them"
             );
         }
+        let listings = GroupListings::new(Arc::clone(&self.term));
         loop {
             self.term.clock.idle(ROUND_INTERVAL).await;
+            listings.start_due();
             self.start_due_checks().await;
         }
     }
@@ -39,15 +46,18 @@ impl Verifier {
     /// The budgets also bound the number of running checks.
     pub(super) async fn start_due_checks(&self) {
         let lanes = self.term.repeats.lock().lanes();
+        let (backlog, lanes): (Vec<_>, Vec<_>) =
+            lanes.into_iter().partition(|lane| lane.work == Work::Backlog);
         for lane in lanes {
             while self.start_next_check(lane) {
                 tokio::task::coop::consume_budget().await;
             }
         }
+        self.start_backlog_checks(backlog).await;
     }
 
     /// Returns true if the lane may start another check in this round.
-    fn start_next_check(&self, lane: Lane) -> bool {
+    pub(super) fn start_next_check(&self, lane: Lane) -> bool {
         let due = self.term.repeats.lock().next_due(lane, self.term.clock.monotonic());
         let Some((device, epoch)) = due else { return false };
         // A confirmed placement and a repaired mapping have a new epoch.
@@ -70,11 +80,14 @@ impl Verifier {
             }
             // The check charges the registry only after DPS has answered, so a lane starts one in each round.
             Work::DeferredEvent => {
-                if self.has_spare_budgets(&mapping) {
+                if self.has_registry_budget(&mapping)
+                    && self.has_budget_for_repeat(&device, &mapping, VerifyTrigger::Hint)
+                {
                     self.start_repeat(device, epoch, VerifyTrigger::Hint);
                 }
                 false
             }
+            Work::Backlog => self.start_backlog_check(device, &mapping),
         }
     }
 
@@ -93,28 +106,30 @@ impl Verifier {
         });
     }
 
-    /// An event keeps its share, so that a sweep or a move does not delay its retirement. Other repeats leave the reserve
-    /// to the apps that wait.
+    /// Repeats are charged as their callers were. A burst of deletions would then spend the share of the apps that wait, so
+    /// they run on leftover budget. A few run regardless, because a sweep or a move leaves none for hours.
     fn has_budget_for_repeat(&self, device: &DeviceId, mapping: &Mapping, trigger: VerifyTrigger) -> bool {
         let snapshot = self.term.directory.newest();
         let Ok(scope) = served_scope(&snapshot, mapping) else { return true };
         let azure = &self.term.azure;
-        if trigger == VerifyTrigger::Hint {
-            return azure
-                .check_registration_budget(scope, self.dps_priority(trigger, device, mapping))
-                .is_ok();
+        let gate = azure.dps_gate(scope);
+        let priority = self.dps_priority(trigger, device, mapping);
+        if priority == Priority::Immediate {
+            return gate.time_until_spare(1) == Ok(None)
+                && gate.yield_to(MigrationSpec::is_evacuation).is_ok();
         }
-        is_spare(&azure.dps_gate(scope))
+        let rate =
+            (BudgetKey::Repeats(scope.no), self.term.quotas.scope_rate(scope).div_ceil(REPEATS_ONE_IN));
+        gate.has_leftover(DPS_OPERATIONS)
+            || (azure.check_registration_budget(scope, priority).is_ok()
+                && Gate::new(azure, gate.name, rate).reserve().is_ok())
     }
 
-    /// A backlog of events must not take the budgets from the apps that wait.
-    fn has_spare_budgets(&self, mapping: &Mapping) -> bool {
+    /// An event reads DPS before the registry. That read is wasted if the registry's budget then refuses.
+    fn has_registry_budget(&self, mapping: &Mapping) -> bool {
         let snapshot = self.term.directory.newest();
-        let azure = &self.term.azure;
         let hub = mapping.hub.and_then(|no| snapshot.topology().hub(no));
-        let scope = served_scope(&snapshot, mapping).ok();
-        hub.is_none_or(|hub| is_spare(&azure.registry_gate(hub)))
-            && scope.is_none_or(|scope| is_spare(&azure.dps_gate(scope)))
+        hub.is_none_or(|hub| self.term.azure.registry_gate(hub).has_leftover(1))
     }
 
     /// Queues an event whose check has not run, or has failed for now.
@@ -167,8 +182,4 @@ impl Verifier {
             self.term.clock.monotonic(),
         );
     }
-}
-
-fn is_spare(gate: &Gate<'_>) -> bool {
-    gate.time_until_spare(1) == Ok(None) && gate.yield_to(MigrationSpec::is_evacuation).is_ok()
 }

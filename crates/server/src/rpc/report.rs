@@ -112,7 +112,7 @@ impl Api {
             let verification = self.reconciler.verify(&report.device, report.epoch, report.observation).await;
             return self.verified_report_response(&report.device, report.epoch, verification).await;
         }
-        match self.reconciler.answer_on_follower(&fresh.snapshot, mapping) {
+        match self.reconciler.answer_on_follower(&fresh.snapshot, &report.device, mapping) {
             Some(verification) => Ok(self.report_response(fresh, &report.device, mapping, verification)),
             None => {
                 let priority = report_rank(&fresh.snapshot, mapping);

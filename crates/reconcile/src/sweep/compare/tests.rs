@@ -182,7 +182,8 @@ fn registration_that_differs_from_mapping_is_suspect() {
     for (state, agrees) in cases {
         for status in STATUSES {
             let mapping = fixture.mapping(*status);
-            let expected = (!agrees.contains(status)).then(|| Suspect::Mismatch(device("d")));
+            let named = state.assigned_hub(&fixture.topology, &device("d"));
+            let expected = (!agrees.contains(status)).then(|| Suspect::Mismatch(device("d"), named));
             assert_eq!(fixture.registered(&state, Some(&mapping)), expected, "{state:?} {status:?}");
             for scope in [Some(fixture.other.no), None] {
                 let mapping = Mapping { scope, ..mapping.clone() };
@@ -197,7 +198,7 @@ fn registration_that_differs_from_mapping_is_suspect() {
     // An unknown hub does not match a mapping without a hub. The device ID comes from the registration.
     let nowhere = Mapping { hub: None, ..fixture.mapping(Disabled) };
     let suspect = fixture.registered(&assigned(HUBS[2], "D-1"), Some(&nowhere));
-    assert_eq!(suspect, Some(Suspect::Mismatch(device("D-1"))));
+    assert_eq!(suspect, Some(Suspect::Mismatch(device("D-1"), None)));
 }
 
 #[test]
@@ -286,7 +287,11 @@ fn unlisted_device_is_suspect_only_if_expected() {
         assert_eq!(compare_unlisted(&elsewhere, &device("d"), &mapping, NOW), None, "{status:?}");
         for listed in &lacking {
             let is_suspect = matches!(status, Status::Assigned | Status::Disabled);
-            let suspect = if listed.lacks(hub, "d") { Suspect::Mismatch } else { Suspect::Unlisted };
+            let suspect = if listed.lacks(hub, "d") {
+                |device| Suspect::Mismatch(device, None)
+            } else {
+                Suspect::Unlisted
+            };
             let expected = is_suspect.then(|| suspect(device("d")));
             assert_eq!(
                 compare_unlisted(listed, &device("d"), &mapping, NOW),

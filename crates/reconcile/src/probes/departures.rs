@@ -1,0 +1,92 @@
+//! Finds the devices that have left a hub that is down.
+//!
+//! Such a hub answers no call with "not found", so apps have nothing to report. Usually its devices are still there, and
+//! a read of each would be wasted. The leader therefore reads a sample first.
+
+use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
+use std::time::Duration;
+
+use berth_core::{Backoff, DeviceId, HubNo, Mapping, Origin, ScopeNo};
+use xxhash_rust::xxh3::xxh3_64_with_seed;
+
+use crate::node::directory::fold_devices;
+use crate::term::Term;
+use crate::term::repeats::backlog::{BACKLOG_MAX, may_join_backlog};
+
+const SAMPLE_DEVICES: usize = 20;
+/// If this many of a sample have left, the hub's other devices join the backlog.
+const DEPARTED_MIN: usize = 2;
+const SAMPLE_DELAYS: Backoff = Backoff::new(Duration::from_mins(1), Duration::from_mins(10));
+
+/// The samples of the hubs that are down.
+#[derive(Default)]
+pub(super) struct Departures(BTreeMap<HubNo, Sampling>);
+
+#[derive(Default)]
+struct Sampling {
+    /// The last sample, until it has shown a departure.
+    devices: Vec<DeviceId>,
+    samples: u32,
+    /// The monotonic time of the next sample.
+    due: Duration,
+}
+
+impl Departures {
+    pub(super) async fn run_round(&mut self, term: &Term, down: &BTreeSet<HubNo>) {
+        self.0.retain(|hub, _| down.contains(hub));
+        for hub in down {
+            let sampling = self.0.entry(*hub).or_default();
+            let now = term.clock.monotonic();
+            if sampling.devices.iter().filter(|device| has_left(term, device, *hub)).count() >= DEPARTED_MIN {
+                sampling.devices.clear();
+                queue_random_devices(term, *hub, BACKLOG_MAX / 2).await;
+            } else if sampling.due <= now && term.repeats.lock().backlog_at(Some(*hub)) == 0 {
+                sampling.due = now + SAMPLE_DELAYS.delay(sampling.samples);
+                sampling.samples = sampling.samples.saturating_add(1);
+                sampling.devices = queue_random_devices(term, *hub, SAMPLE_DEVICES).await;
+            }
+        }
+    }
+}
+
+/// Only a repaired mapping counts. Under `enforce`, each sample would otherwise start a read of the whole hub.
+fn has_left(term: &Term, device: &DeviceId, hub: HubNo) -> bool {
+    matches!(term.mapping(device), Ok(Some(mapping)) if mapping.hub != Some(hub) && mapping.origin == Origin::Adopted)
+}
+
+/// Keeps the devices of a hub whose IDs have the smallest hashes.
+struct Draw {
+    hub: HubNo,
+    scopes: BTreeSet<ScopeNo>,
+    seed: u64,
+    count: usize,
+    drawn: BinaryHeap<(u64, String)>,
+}
+
+impl Draw {
+    fn visit(&mut self, device: &str, mapping: &Mapping) {
+        let has_dps = mapping.scope.is_some_and(|scope| self.scopes.contains(&scope));
+        if mapping.hub == Some(self.hub) && has_dps && may_join_backlog(mapping) {
+            self.drawn.push((xxh3_64_with_seed(device.as_bytes(), self.seed), device.to_owned()));
+            if self.drawn.len() > self.count {
+                self.drawn.pop();
+            }
+        }
+    }
+}
+
+/// Adds up to `count` devices of a hub to the backlog, and returns them. Later samples cover the rest of a larger hub.
+async fn queue_random_devices(term: &Term, hub: HubNo, count: usize) -> Vec<DeviceId> {
+    let snapshot = term.directory.newest();
+    let scopes = snapshot.topology().scopes().filter(|scope| scope.has_dps()).map(|scope| scope.no).collect();
+    let draw = Draw { hub, scopes, seed: term.clock.now_ms(), count, drawn: BinaryHeap::new() };
+    let drawn = fold_devices(&snapshot, draw, Draw::visit).await.map(|draw| draw.drawn).unwrap_or_default();
+    let devices = Vec::from_iter(drawn.into_iter().filter_map(|(_, device)| DeviceId::parse(&device).ok()));
+    for device in &devices {
+        if let Ok(Some(mapping)) = snapshot.device(device) {
+            term.repeats.lock().add_to_backlog(device, &mapping, term.clock.monotonic());
+        }
+        tokio::task::coop::consume_budget().await;
+    }
+    devices
+}

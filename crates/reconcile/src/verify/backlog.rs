@@ -1,0 +1,119 @@
+//! Works off the backlog: one read of each device's record, on the DPS budget that nothing else uses.
+//!
+//! A job may call a moved device once and give up. Without the backlog, its next run would fail in the same way.
+
+use std::collections::VecDeque;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use berth_core::reconcile::{DPS_LAG_MS, ObservedRegistration, VerifyTrigger};
+use berth_core::{DeviceId, Epoch, Mapping};
+
+use super::Verifier;
+use super::absence::Check;
+use crate::azure::gate::{DPS_OPERATIONS, Priority};
+use crate::node::budget::ReportRank;
+use crate::node::directory::served_scope;
+use crate::outcome::{Finding, QueryResult};
+use crate::term::repeats::Lane;
+use crate::term::repeats::backlog::may_join_backlog;
+
+const LEFTOVER: Priority = Priority::Report(ReportRank::Last);
+/// DPS bills each read, and apps can call a deleted device for years.
+const UNMOVED_TTL_MS: u64 = 3_600_000;
+
+/// The result of one read of a device's record.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum RecordCheck {
+    /// The record names another hub, and the mapping has followed it.
+    Repaired,
+    /// The record names the mapped hub, or one to which the mapping may not change.
+    Kept,
+    Assigning,
+    NoHub,
+}
+
+impl Verifier {
+    /// Queues the device of a report that has found no DPS budget.
+    pub(crate) fn keep_report(&self, device: &DeviceId, epoch: Epoch) {
+        let Ok(Some(mapping)) = self.term.mapping(device) else { return };
+        let clock = &self.term.clock;
+        let has_stayed = self.unmoved.lock().get(device, epoch, clock.now_ms()).is_some();
+        if mapping.epoch == epoch && !has_stayed && self.standing_proof(device, epoch).is_none() {
+            // An earlier read could miss the move, and the device would then stay out for an hour.
+            let due = clock.monotonic() + Duration::from_millis(DPS_LAG_MS);
+            self.term.repeats.lock().add_to_backlog(device, &mapping, due);
+        }
+    }
+
+    /// The lanes take turns, so that the backlog of one stamp does not wait for that of another.
+    pub(super) async fn start_backlog_checks(&self, lanes: Vec<Lane>) {
+        let mut lanes = VecDeque::from(lanes);
+        // A round has budget for few reads.
+        let round = self.rounds.fetch_add(1, Ordering::Relaxed);
+        lanes.rotate_left(round.checked_rem(lanes.len()).unwrap_or(0));
+        while let Some(lane) = lanes.pop_front() {
+            if self.start_next_check(lane) {
+                lanes.push_back(lane);
+            }
+            tokio::task::coop::consume_budget().await;
+        }
+    }
+
+    /// Returns false if the device must wait.
+    pub(super) fn start_backlog_check(&self, device: DeviceId, mapping: &Mapping) -> bool {
+        let epoch = mapping.epoch;
+        let snapshot = self.term.directory.newest();
+        let Some(scope) = served_scope(&snapshot, mapping).ok().filter(|_| may_join_backlog(mapping)) else {
+            self.term.repeats.lock().cancel(&device);
+            return true;
+        };
+        // An outage must not use up the attempts. A probe notices its end.
+        let gate = self.term.azure.dps_gate(scope);
+        if gate.is_failing_dps() || !gate.has_leftover(DPS_OPERATIONS) {
+            return false;
+        }
+        if !self.term.repeats.lock().begin_attempt(&device, self.term.clock.monotonic()) {
+            return true;
+        }
+        let verifier = self.clone();
+        self.term.spawn_eagerly("backlog-check", async move {
+            match verifier.follow_record(&device, epoch, LEFTOVER).await {
+                // The queue has scheduled the next attempt.
+                Ok(RecordCheck::Assigning) | Err(_) => return,
+                Ok(RecordCheck::Repaired) => {}
+                Ok(RecordCheck::Kept | RecordCheck::NoHub) => {
+                    let now_ms = verifier.term.clock.now_ms();
+                    verifier.unmoved.lock().put(device.clone(), epoch, (), UNMOVED_TTL_MS, now_ms);
+                }
+            }
+            verifier.term.repeats.lock().leave_backlog(&device);
+        });
+        true
+    }
+
+    /// Reads a device's record once, and acts only if it names another hub.
+    ///
+    /// No hub has been asked, so this shows no absence. A cached confirmation would delay a later "not found".
+    pub(crate) async fn follow_record(
+        &self,
+        device: &DeviceId,
+        epoch: Epoch,
+        priority: Priority,
+    ) -> QueryResult<RecordCheck> {
+        let query = self.ids.device_query(VerifyTrigger::Report, device, epoch)?;
+        let mut check = Check::new(query.purpose, self.term.clock.now_ms());
+        let record = self.term.azure.registration_record(&query.scope, &query.registration, priority).await?;
+        let Some(state) = record.map(|record| record.state) else { return Ok(RecordCheck::NoHub) };
+        match state.assigned_hub(query.snapshot.topology(), device) {
+            None if state == ObservedRegistration::Assigning => return Ok(RecordCheck::Assigning),
+            None => return Ok(RecordCheck::NoHub),
+            hub if hub == query.mapping.hub => return Ok(RecordCheck::Kept),
+            Some(_) => {}
+        }
+        check.add_registration(&state);
+        let verification =
+            self.apply_registration(&query, state, priority, &mut check).await?.into_result()?;
+        Ok(if verification.finding == Finding::Changed { RecordCheck::Repaired } else { RecordCheck::Kept })
+    }
+}
