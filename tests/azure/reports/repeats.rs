@@ -6,7 +6,7 @@ use berth_emulator::{Clock, Command};
 use berth_proto::v1::{self, MappingStatus, NegativeKind, ReportFinding};
 
 use crate::bed::helpers::{A, B, units};
-use crate::bed::{AzureBed, DPS, ids};
+use crate::bed::{AzureBed, DPS, HUBS, ids};
 
 const ID: &str = "unit-000000";
 
@@ -188,7 +188,9 @@ async fn move_instructs_no_deleted_member_before_its_retirement() {
 /// Starts with deleted devices, and returns them. Ten further devices have moved.
 async fn with_deleted_and_moved(deleted: u32) -> (AzureBed, Vec<String>, Vec<String>) {
     let bed = AzureBed::with_individuals(deleted + 10).await;
-    bed.berth(&format!("hub update {A} --tier S3")).await;
+    for hub in &HUBS[..3] {
+        bed.berth(&format!("hub update {hub} --tier S3")).await;
+    }
     let mut deleted = units(deleted + 10);
     let moved = deleted.split_off(deleted.len() - 10);
     bed.place_all(&moved, B).await;

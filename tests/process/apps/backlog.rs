@@ -4,7 +4,7 @@ use berth_client::v1::{HubObservation, ReportFinding, ReportRequest};
 use berth_client::{Client, Options};
 use berth_emulator::Command;
 use berth_proto::v1::lookup_response::Result::Found;
-use berth_tests::azure::{Azure, DPS};
+use berth_tests::azure::{Azure, DPS, QUOTA_FACTOR};
 use berth_tests::process::{Cluster, ClusterOptions, eventually};
 use futures_util::{StreamExt, stream};
 
@@ -18,7 +18,9 @@ const DEVICES: u32 = 120;
 #[tokio::test(flavor = "multi_thread")]
 async fn devices_that_were_reported_once_to_a_follower_are_followed() {
     let azure = Azure::start(&HUBS.map(str::to_owned), 1).await;
-    let options = ClusterOptions { extra_config: azure.node_config(), ..Default::default() };
+    let extra_config =
+        azure.node_config().replace(&format!("quota_factor = {QUOTA_FACTOR}"), "quota_factor = 1");
+    let options = ClusterOptions { extra_config, ..Default::default() };
     let cluster = Cluster::start(binary(), 3, options);
     cluster.wait_all_ready().await;
     populate(&cluster, &azure, 0).await;
