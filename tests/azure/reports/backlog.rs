@@ -38,7 +38,7 @@ async fn move_within_the_lag_of_dps_is_followed() {
     bed.place_all(&devices, B).await;
     bed.report_at_once(&devices).await;
     drop(hold);
-    bed.soon(2, async || bed.are_at(&devices[60..], Some(B))).await;
+    bed.soon(2, async || bed.are_at(&devices, Some(B))).await;
     bed.stop().await;
 }
 

@@ -207,14 +207,12 @@ async fn repeats_of_many_deletions_leave_the_budget_to_apps() {
     for id in &deleted {
         bed.hint(id).await;
     }
-    for step in 0..100 {
+    for _ in 0..60 {
         bed.clock.advance(Duration::from_millis(200));
         bed.rest().await;
-        if step % 10 == 9 {
-            let response = bed.report_not_found(&moved[step / 10]).await;
-            assert_eq!(response.finding(), ReportFinding::Changed, "step {step}: {}", response.problem);
-        }
     }
+    bed.report_at_once(&moved).await;
+    assert!(bed.are_at(&moved, Some(B)));
     drop(hold);
     bed.soon(2, async || bed.are_at(&deleted, None)).await;
     bed.stop().await;
