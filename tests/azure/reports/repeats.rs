@@ -205,7 +205,7 @@ async fn repeats_of_many_deletions_leave_the_budget_to_apps() {
     let (bed, deleted, moved) = with_deleted_and_moved(200).await;
     let hold = bed.clock.hold();
     for id in &deleted {
-        bed.hint(id).await;
+        bed.client.reconcile_device(v1::ReconcileDeviceRequest { device_id: id.clone() }).await.unwrap();
     }
     for _ in 0..60 {
         bed.clock.advance(Duration::from_millis(200));
