@@ -17,7 +17,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Deref;
 use std::sync::Arc;
 
-use berth_core::ScopeNo;
+use berth_core::{DeviceId, ScopeNo, Timestamp};
 use parking_lot::Mutex;
 
 use crate::azure::Azure;
@@ -28,6 +28,7 @@ use crate::term::absences::Absences;
 use crate::term::cache::DeviceCache;
 use crate::term::drift::Drifts;
 use crate::term::enrolled_ids::EnrolledIds;
+use crate::term::epoch_cache::EpochCache;
 use crate::term::group_index::GroupIndex;
 use crate::term::repeats::Repeats;
 use crate::term::sweep_results::SweepResults;
@@ -40,6 +41,8 @@ pub struct Term {
     pub(crate) repeats: Mutex<Repeats>,
     pub sweep_results: Mutex<SweepResults>,
     pub group_index: GroupIndex,
+    /// The time of the registration that a single read of each device has last shown.
+    records: Mutex<EpochCache<DeviceId, Timestamp>>,
     enrolled: Mutex<BTreeMap<ScopeNo, Arc<EnrolledIds>>>,
     links: Mutex<BTreeMap<ScopeNo, Allocation>>,
     node: Arc<NodeContext>,
@@ -66,6 +69,7 @@ impl Term {
             repeats: Mutex::default(),
             sweep_results: Mutex::default(),
             group_index: GroupIndex::default(),
+            records: Mutex::default(),
             enrolled: Mutex::default(),
             links: Mutex::default(),
             hooked: Mutex::default(),

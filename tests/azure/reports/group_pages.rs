@@ -75,6 +75,20 @@ async fn old_row_does_not_undo_a_newer_reading() {
 }
 
 #[tokio::test]
+async fn old_row_does_not_undo_a_confirmation() {
+    let (bed, devices) = rested(1).await;
+    bed.place_all(&devices, B).await;
+    bed.run(Command::QueryLag { hub: DPS.to_owned(), ms: 600_000 }).await;
+    bed.clock.advance(Duration::from_secs(5));
+    bed.place_all(&devices, A).await;
+    let before = bed.mapping(&devices[0]).await;
+    assert_eq!(bed.hint(&devices[0]).await.finding(), ReportFinding::Confirmed);
+    bed.finish_sweep().await;
+    assert_eq!(bed.mapping(&devices[0]).await.epoch, before.epoch);
+    bed.stop().await;
+}
+
+#[tokio::test]
 async fn sweep_reads_no_suspect_that_a_report_has_repaired() {
     // These rows are too new for a repair, and the sweep needs twenty seconds for their reads.
     let (bed, devices) = with_group(200).await;

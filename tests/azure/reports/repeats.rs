@@ -214,7 +214,7 @@ async fn repeats_of_many_deletions_leave_the_budget_to_apps() {
     bed.report_at_once(&moved).await;
     assert!(bed.are_at(&moved, Some(B)));
     drop(hold);
-    bed.soon(2, async || bed.are_at(&deleted, None)).await;
+    bed.soon(5, async || bed.are_at(&deleted, None)).await;
     bed.stop().await;
 }
 

@@ -43,7 +43,7 @@ impl Service {
             request = request.header(CONTINUATION, token);
         }
         let response =
-            self.client.request(request.body(r#"{"query":"*"}"#.to_owned()).unwrap()).await.unwrap();
+            self.client.request(request.body(r#"{"query":"SELECT *"}"#.to_owned()).unwrap()).await.unwrap();
         assert_eq!(response.status(), 200);
         let next = response.headers().get(CONTINUATION).map(|token| token.to_str().unwrap().to_owned());
         (serde_json::from_slice(&response.collect().await.unwrap().to_bytes()).unwrap(), next)

@@ -207,7 +207,7 @@ impl Azure {
     /// Describes the device's row in its group's listing, unless that has `hub` and the time of the record.
     pub async fn other_group_row(&self, hub: &Hub) -> Result<Option<String>, AzureError> {
         let updated = self.record().await?.and_then(|record| record.last_updated_date_time_utc);
-        let mut pages = std::pin::pin!(self.dps.registrations(&self.group_id, Query::new("*")));
+        let mut pages = std::pin::pin!(self.dps.registrations(&self.group_id, Query::new("SELECT *")));
         let row = pages.try_next().await?.and_then(|page| page.items.into_iter().next());
         let Some(row) = row else { return Ok(Some("the group's page omits the device".to_owned())) };
         if !row.assigned_hub.is_some_and(|named| hub.is(&named)) {

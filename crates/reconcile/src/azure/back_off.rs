@@ -89,7 +89,6 @@ fn to_message((key, remaining): (BudgetKey, Duration)) -> Option<BackOff> {
         | BudgetKey::ReadThrough(_)
         | BudgetKey::Polls(_)
         | BudgetKey::Sweeps(_)
-        | BudgetKey::Repeats(_)
         | BudgetKey::Placements(_)
         | BudgetKey::EarlyReads(_)
         | BudgetKey::Grants(_)

@@ -9,7 +9,9 @@ use berth_core::migration::{Migration, MigrationSpec};
 use super::Azure;
 use super::api::AzureApiFuture;
 use super::errors::AzureApiError;
-use crate::node::budget::{BudgetError, BudgetKey, Budgets, Rate, ReportRank, Reporter, millis};
+use crate::node::budget::{
+    BudgetError, BudgetKey, Budgets, Rate, ReportRank, Reporter, millis, report_share,
+};
 use crate::outcome::{FailureCause, QueryError, QueryResult};
 
 /// The cost of reading a registration: its record and, if none exists, the enrollment. Both are charged up front.
@@ -256,6 +258,12 @@ impl<'a> Gate<'a> {
             budgets.admit_report(self.rates[0], ReportRank::Last, count, now_ms)
         };
         matches!(self.with_budgets(admit), Ok(Ok(_)))
+    }
+
+    /// Returns true if half of the reports' share would remain after `count` operations.
+    pub(crate) fn has_spare_report_share(&self, count: u64) -> bool {
+        let Some(share) = report_share(self.rates[0]) else { return false };
+        self.with_budgets(|budgets, now_ms| budgets.spare(share, count, now_ms)) == Ok(Ok(()))
     }
 
     /// Returns true if this is a DPS instance whose last call has failed.

@@ -89,8 +89,6 @@ pub enum BudgetKey {
     Polls(ScopeNo),
     /// The part of a scope's budget that sweeps may use beside an evacuation.
     Sweeps(ScopeNo),
-    /// The repeated checks that may start while a scope has no leftover budget.
-    Repeats(ScopeNo),
     /// The part of a scope's budget that confirms the placements of the allocation hook.
     Placements(ScopeNo),
     /// The part of a scope's budget that clients may be granted.
@@ -157,7 +155,7 @@ impl Quotas {
 pub type Rate = (BudgetKey, u64);
 
 /// Returns the part of a budget for which reports have priority. Reports use only DPS and registry budgets.
-fn report_share((key, per_minute): Rate) -> Option<Rate> {
+pub(crate) fn report_share((key, per_minute): Rate) -> Option<Rate> {
     let share = match key {
         BudgetKey::Scope(no) => BudgetKey::Reports(no),
         BudgetKey::Hub(no) => BudgetKey::HubReports(no),
@@ -237,7 +235,6 @@ impl BudgetKey {
             | Self::ReadThrough(_)
             | Self::Polls(_)
             | Self::Sweeps(_)
-            | Self::Repeats(_)
             | Self::Placements(_)
             | Self::Grants(_)
             | Self::Registrations(_)

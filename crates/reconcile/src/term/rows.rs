@@ -1,7 +1,7 @@
 //! Changes mappings from the rows of DPS's listings, in batches and without a read for each device.
 
 use berth_core::reconcile::{Identities, JudgeInput, ObservedRegistration, VerifyTrigger, judge_group_row};
-use berth_core::{Assign, Command, Rejection, Scope, Timestamp};
+use berth_core::{Assign, Command, DeviceId, Epoch, Rejection, Scope, Timestamp};
 use berth_store::machine::Snapshot;
 
 use super::Term;
@@ -10,6 +10,8 @@ use crate::node::directory::feature_level;
 
 /// The second attempt omits the devices that the first one has rejected.
 const ATTEMPTS_MAX: usize = 2;
+/// This is twice the longest lag that IoT Hub documents for its queries. DPS documents none.
+const RECORD_KEPT_MS: u64 = 3_600_000;
 
 impl Term {
     /// Gives `judge` the case of a row that assigns a hub. The case has no identities.
@@ -36,6 +38,13 @@ impl Term {
         })
     }
 
+    /// Remembers the result of a single read, so that no older row contradicts it.
+    pub(crate) fn note_record(&self, device: &DeviceId, epoch: Epoch, registration: &ObservedRegistration) {
+        if let Some(registered) = registration.updated() {
+            self.records.lock().put(device.clone(), epoch, registered, RECORD_KEPT_MS, self.clock.now_ms());
+        }
+    }
+
     /// Returns the repair that a row of a group justifies by itself.
     pub(crate) fn judge_group_row(
         &self,
@@ -44,6 +53,11 @@ impl Term {
         row: &RegistrationRow,
     ) -> Option<Assign> {
         self.judge_row(snapshot, scope, &row.state, |input| {
+            // A read that confirms a mapping does not renew its evidence. The device may have left and returned before it.
+            let read = self.records.lock().get(input.device, input.mapping?.epoch, input.now.0);
+            if read.is_some_and(|(registered, _)| row.state.updated() < Some(registered)) {
+                return None;
+            }
             judge_group_row(snapshot.topology(), input, &row.registration)
         })
     }

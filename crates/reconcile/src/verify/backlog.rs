@@ -34,7 +34,7 @@ pub(crate) enum RecordCheck {
 }
 
 impl Verifier {
-    /// Queues the device of a report that has found no DPS budget.
+    /// Queues the device of a report that has found no budget.
     pub(crate) fn keep_report(&self, device: &DeviceId, epoch: Epoch) {
         let Ok(Some(mapping)) = self.term.mapping(device) else { return };
         let clock = &self.term.clock;
@@ -64,7 +64,7 @@ impl Verifier {
     pub(super) fn start_backlog_check(&self, device: DeviceId, mapping: &Mapping) -> bool {
         let epoch = mapping.epoch;
         let snapshot = self.term.directory.newest();
-        let Some(scope) = served_scope(&snapshot, mapping).ok().filter(|_| may_join_backlog(mapping)) else {
+        let (Ok(scope), true) = (served_scope(&snapshot, mapping), may_join_backlog(mapping)) else {
             self.term.repeats.lock().cancel(&device);
             return true;
         };
@@ -105,6 +105,7 @@ impl Verifier {
         let mut check = Check::new(query.purpose, self.term.clock.now_ms());
         let record = self.term.azure.registration_record(&query.scope, &query.registration, priority).await?;
         let Some(state) = record.map(|record| record.state) else { return Ok(RecordCheck::NoHub) };
+        self.term.note_record(device, epoch, &state);
         match state.assigned_hub(query.snapshot.topology(), device) {
             None if state == ObservedRegistration::Assigning => return Ok(RecordCheck::Assigning),
             None => return Ok(RecordCheck::NoHub),

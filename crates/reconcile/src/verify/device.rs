@@ -44,7 +44,9 @@ impl Verifier {
             {
                 return Verification { retry_after: verification.retry_after, ..proof };
             }
-            if verification.exhausted_scope().is_some() {
+            // A check that a hub's budget has refused may have read a record that lags.
+            let lacks_budget = matches!(&verification.finding, Finding::NotVerified { cause, .. } if cause.is_budget_spent());
+            if lacks_budget || verification.exhausted_scope().is_some() {
                 self.keep_report(device, epoch);
             }
             verification
@@ -287,6 +289,7 @@ impl Verifier {
         let (_, registration) =
             self.ids.read_registration(&query.scope, device, Some(&query.registration), priority).await?;
         absences.note_registration(device, mapping.epoch, &registration);
+        self.term.note_record(device, mapping.epoch, &registration);
         check.add_registration(&registration);
         Ok(registration)
     }

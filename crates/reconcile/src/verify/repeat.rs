@@ -15,16 +15,13 @@ use berth_core::{DeviceId, Epoch, Mapping, Status};
 use super::Verifier;
 use super::absence::Check;
 use super::group_listing::GroupListings;
-use crate::azure::gate::{DPS_OPERATIONS, Gate, Priority};
-use crate::node::budget::BudgetKey;
+use crate::azure::gate::{DPS_OPERATIONS, Priority};
 use crate::node::directory::served_scope;
 use crate::outcome::{Finding, Verification};
 use crate::term::absences::lag_left;
 use crate::term::repeats::{Lane, Work};
 
 const ROUND_INTERVAL: Duration = Duration::from_millis(200);
-/// Without leftover budget, a scope starts one repeat for this many operations of its budget.
-const REPEATS_ONE_IN: u64 = 20;
 
 impl Verifier {
     /// Never returns.
@@ -76,7 +73,7 @@ impl Verifier {
                 if has_budget {
                     self.start_repeat(device, epoch, trigger);
                 }
-                has_budget
+                has_budget && self.has_leftover(&mapping)
             }
             // The check charges the registry only after DPS has answered, so a lane starts one in each round.
             Work::DeferredEvent => {
@@ -106,8 +103,8 @@ impl Verifier {
         });
     }
 
-    /// Repeats are charged as their callers were. A burst of deletions would then spend the share of the apps that wait, so
-    /// they run on leftover budget. A few run regardless, because a sweep or a move leaves none for hours.
+    /// Repeats are charged as their callers were, so a burst of deletions could spend the share of the apps that wait. They
+    /// therefore leave half of that share. Leftover budget alone is not enough, because a sweep or a move leaves none for hours.
     fn has_budget_for_repeat(&self, device: &DeviceId, mapping: &Mapping, trigger: VerifyTrigger) -> bool {
         let snapshot = self.term.directory.newest();
         let Ok(scope) = served_scope(&snapshot, mapping) else { return true };
@@ -118,11 +115,16 @@ impl Verifier {
             return gate.time_until_spare(1) == Ok(None)
                 && gate.yield_to(MigrationSpec::is_evacuation).is_ok();
         }
-        let rate =
-            (BudgetKey::Repeats(scope.no), self.term.quotas.scope_rate(scope).div_ceil(REPEATS_ONE_IN));
         gate.has_leftover(DPS_OPERATIONS)
-            || (azure.check_registration_budget(scope, priority).is_ok()
-                && Gate::new(azure, gate.name, rate).reserve().is_ok())
+            || (gate.has_spare_report_share(DPS_OPERATIONS)
+                && azure.check_registration_budget(scope, priority).is_ok())
+    }
+
+    /// Without leftover budget, a lane starts one check in each round. A burst would empty the reserve for reports.
+    fn has_leftover(&self, mapping: &Mapping) -> bool {
+        let snapshot = self.term.directory.newest();
+        let scope = served_scope(&snapshot, mapping).ok();
+        scope.is_none_or(|scope| self.term.azure.dps_gate(scope).has_leftover(DPS_OPERATIONS))
     }
 
     /// An event reads DPS before the registry. That read is wasted if the registry's budget then refuses.
