@@ -14,7 +14,7 @@ use futures_util::future::join_all;
 use futures_util::{StreamExt, stream};
 use tokio::time::sleep;
 
-use self::dev::{Counts, DPS, Dev, SOURCE, TARGET};
+use self::dev::{Counts, DPS, Dev, GROUP, SOURCE, TARGET};
 pub use self::gateway::Side;
 use self::gateway::{DEADLINE, Gateway, Outcome};
 use crate::{Measurement, Options};
@@ -94,6 +94,7 @@ async fn measure(binary: String, case: Case, side: Side) -> Figures {
         Measurement::Surge => {
             // A row must be newer than the import by the margin for clock skew.
             sleep(MINUTE).await;
+            dev.run(&format!("emulator point-group {DPS} {GROUP} {TARGET}")).await;
             unannounced(&dev, &gateways, Vec::from_iter((0..dev.devices).step_by(2))).await
         }
         _ => unannounced(&dev, &gateways, Vec::from_iter(0..dev.devices)).await,

@@ -8,11 +8,10 @@ use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep_until};
 
 use super::SECOND;
-use super::dev::{DPS, Dev, SOURCE, device_id};
+use super::dev::{DPS, Dev, GROUP, SOURCE, device_id};
 use super::gateway::{HubFailure, Operation};
 use crate::service::Service;
 
-const GROUP: &str = "meters";
 const PAGE_ROWS: u32 = 100;
 
 pub struct Cache {

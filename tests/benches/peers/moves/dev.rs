@@ -19,6 +19,7 @@ use crate::service::Service;
 
 pub const SOURCE: &str = "prod-1.azure-devices.net";
 pub const TARGET: &str = "prod-2.azure-devices.net";
+pub const GROUP: &str = "meters";
 pub const DPS: &str = "example-dps.azure-devices-provisioning.net";
 
 /// Processes start in turn, so that two cannot choose the same free port.
@@ -103,12 +104,17 @@ impl Dev {
         ))
     }
 
+    /// The devices register without DPS's quota, so that a large move takes only seconds.
     pub async fn move_without_berth(&self, devices: &[usize]) {
+        let throttle =
+            |enabled| self.control(json!({ "command": "throttle", "enabled": enabled, "factor": 1.0 }));
+        throttle(false).await;
         for id in devices.iter().copied().map(device_id) {
             self.control(json!({ "command": "place", "dps": DPS, "registration_id": id, "hub": TARGET }))
                 .await;
         }
         self.wait_for_arrivals(devices.len()).await;
+        throttle(true).await;
     }
 
     async fn wait_for_arrivals(&self, devices: usize) {
