@@ -113,7 +113,7 @@ impl Play {
         let verifier = &self.leader.verifier;
         match caller {
             Caller::App => return Some(self.follow(case).await),
-            Caller::Report => drop(self.follow(case).await),
+            Caller::Report => _ = self.follow(case).await,
             Caller::Event => drop(verifier.verify_device(&self.device).await),
             Caller::Sweep => self.sweep(case).await,
         }
