@@ -75,6 +75,10 @@ class Events(unittest.TestCase):
     def move(self, device: str) -> None:
         self.berth("emulator", "place", self.fleet["dps"], device, self.new)
 
+    def delete(self, host: str, path: str) -> None:
+        headers = {"Host": host, "Authorization": "Bearer dev", "If-Match": "*"}
+        urlopen(Request(f"http://{self.fleet['emulator']['http']}{path}", headers=headers, method="DELETE")).close()
+
     def count_reads(self) -> int:
         calls = self.berth("emulator", "calls")
         return sum(count for name, count in calls.items() if name.startswith("dps.registration.get"))
@@ -97,9 +101,12 @@ class Events(unittest.TestCase):
             self.assert_moved(device)
 
     def test_move_costs_one_read_in_either_order(self) -> None:
+        for device in DEVICES:
+            self.move(device)
+        # The devices register again, and an event that meets a registration needs a further read.
+        self.wait_until(lambda: self.berth("emulator", "status")["hubs"][1]["connected"] == len(DEVICES))
         before = self.count_reads()
         for number, device in enumerate(DEVICES):
-            self.move(device)
             messages = [event("DeviceDeleted", device, self.old), event("DeviceCreated", device, self.new)]
             for message in messages if number % 2 else reversed(messages):
                 self.events.send_message(message)
@@ -133,9 +140,9 @@ class Events(unittest.TestCase):
         self.assertEqual(self.berth("device", "get", DEVICES[0])["epoch"], epoch + 1)
 
     def test_deletion_needs_one_event_and_two_readings(self) -> None:
-        path = f"/devices/{DEVICES[0]}?api-version=2021-04-12"
-        headers = {"Host": self.old, "Authorization": "Bearer dev", "If-Match": "*"}
-        urlopen(Request(f"http://{self.fleet['emulator']['http']}{path}", headers=headers, method="DELETE")).close()
+        # With its enrollment, the simulated device would register again.
+        self.delete(self.fleet["dps"], f"/enrollments/{DEVICES[0]}?api-version=2021-10-01")
+        self.delete(self.old, f"/devices/{DEVICES[0]}?api-version=2021-04-12")
         before = self.count_reads()
         self.events.send_message(event("DeviceDeleted", DEVICES[0], self.old))
         self.drain()
