@@ -53,7 +53,9 @@ impl SweepRun {
                 Some(mapping) => self.verify(purpose, &snapshot, device, mapping).await?,
                 None => self.search_linked_scopes(&snapshot, device, no).await?,
             };
-            if let Some(mapping) = mapping.as_ref().filter(|_| verification.awaits_proof) {
+            if verification.awaits_proof
+                && let Some(mapping) = &mapping
+            {
                 // The device may have been carried to this hub. Its entry must be listed before the second reading.
                 if self.term.azure.is_connected(hub, device).await {
                     let class = Some(DriftClass::Pending);

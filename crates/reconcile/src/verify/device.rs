@@ -10,16 +10,15 @@ use berth_core::{
     Assign, Command, DeviceId, Epoch, EvidenceSource, Mapping, MemberEvent, MemberUpdate, MigrationAction,
     MigrationNo, MigrationStep, Outcome, Rejection, Status,
 };
-use berth_store::machine::Snapshot;
 use futures_util::future::BoxFuture;
 
 use super::Verifier;
 use super::absence::Check;
 use super::flights::device_flight_key;
 use super::priority::{priority_of, reporter_of};
-use crate::azure::gate::{DPS_OPERATIONS, Gate, Priority};
+use crate::azure::gate::{Gate, Priority};
 use crate::ids::DeviceQuery;
-use crate::node::directory::{directory_side, is_in_transit, served_scope};
+use crate::node::directory::{directory_side, is_in_transit};
 use crate::outcome::{Finding, Proof, QueryError, QueryResult, Verification};
 use crate::term::drift::list::{DriftAspect, is_second_identity};
 
@@ -144,10 +143,8 @@ impl Verifier {
     ) -> Priority {
         let snapshot = self.term.directory.newest();
         // Repeated calls to deleted devices must leave budget for the devices that have moved.
-        let is_deleted = || {
-            self.standing_proof(device, mapping.epoch).is_some()
-                || self.should_yield(&snapshot, device, mapping)
-        };
+        let is_deleted =
+            || self.standing_proof(device, mapping.epoch).is_some() || self.should_yield(device, mapping);
         if purpose == VerifyTrigger::Report && is_deleted() {
             return Priority::ReadThrough(reporter_of(&snapshot, Some(mapping)));
         }
@@ -158,12 +155,11 @@ impl Verifier {
     ///
     /// Such a device is nearly always decommissioned, and each reading of it costs two operations. A device that a
     /// migration or an operator has placed may have no record either, but apps expect it.
-    fn should_yield(&self, snapshot: &Snapshot, device: &DeviceId, mapping: &Mapping) -> bool {
+    fn should_yield(&self, device: &DeviceId, mapping: &Mapping) -> bool {
         mapping.member.is_none()
             && mapping.evidence.source != EvidenceSource::Operator
             && self.term.absences.lacks_record(device, mapping.epoch)
-            && served_scope(snapshot, mapping)
-                .is_ok_and(|scope| !self.term.azure.dps_gate(scope).has_leftover(DPS_OPERATIONS))
+            && !self.has_leftover(mapping)
     }
 
     pub(crate) fn is_at_epoch(&self, device: &DeviceId, epoch: Epoch) -> bool {

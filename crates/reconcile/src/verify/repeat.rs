@@ -73,6 +73,7 @@ impl Verifier {
                 if has_budget {
                     self.start_repeat(device, epoch, trigger);
                 }
+                // Without leftover budget, a lane starts one check in each round. A burst would empty the reserve for reports.
                 has_budget && self.has_leftover(&mapping)
             }
             // The check charges the registry only after DPS has answered, so a lane starts one in each round.
@@ -120,8 +121,8 @@ impl Verifier {
                 && azure.check_registration_budget(scope, priority).is_ok())
     }
 
-    /// Without leftover budget, a lane starts one check in each round. A burst would empty the reserve for reports.
-    fn has_leftover(&self, mapping: &Mapping) -> bool {
+    /// Returns false if a read of the device's registration would compete with other work in its scope.
+    pub(super) fn has_leftover(&self, mapping: &Mapping) -> bool {
         let snapshot = self.term.directory.newest();
         let scope = served_scope(&snapshot, mapping).ok();
         scope.is_none_or(|scope| self.term.azure.dps_gate(scope).has_leftover(DPS_OPERATIONS))
