@@ -105,7 +105,12 @@ async fn spent_budget_allows_no_early_read() {
         let device = format!("other-{n}");
         let epoch = bed.enroll(&device, HUB_1).await;
         bed.azure_api.set_registration(&device, Ok(Some(assigned(&device, HUB_1, None))));
+        let reads = bed.azure_api.registration_queries();
         bed.report(&device, HUB_1, epoch, NotFound).await.unwrap();
+        // More refused reports would start a listing of groups, whose wait for budget advances this clock.
+        if bed.azure_api.registration_queries() == reads {
+            break;
+        }
     }
     let reads = bed.azure_api.registration_queries();
     assert_eq!(fail(&bed.server.node, NotFound).await.next, Some(Next::WaitMs(250)));
