@@ -40,7 +40,7 @@
 //! | Recent queries (`worker/watch`) | Members that were just redirected or nudged | 3 s, for a minute | The destination's queries | The polling pass takes over |
 //! | Polling pass (`worker/mover`) | All members that wait | 5 s, doubling to 2 min | The destination's queries | For 30 s, it reads DPS for members that have rested |
 //! | Turns (`worker/mover`) | The same | An eighth of the time since the last change, up to 70 min | The polls' share of DPS | The member stays due |
-//! | `arrivals/uninstructed` | Members of groups, and stragglers | 10 s, doubling to 45 min; 2 min while a group allows the target | Pages of DPS or hub queries, whichever is faster | It repeats a page, and leaves a query's devices to their turns |
+//! | `arrivals/uninstructed` | Members of groups, and stragglers | 10 s, doubling to 45 min; 2 min while a group allows the target | Pages of DPS or hub queries, whichever is faster. Ended migrations share their queries, and give way. | It repeats a page, and leaves a query's devices to their turns |
 //! | `arrivals/stragglers` | Former members, absent members, and devices at another hub | 30 s, doubling to an hour; up to a day if `uninstructed` sees arrivals | The polls' share of DPS | The device waits for its next turn |
 //! | `arrivals/without_dps` | Members of a handover that have no DPS | 5 s, doubling to 1 min | The destination's queries, and twin reads at both hubs | The next pass repeats it |
 //! | `arrivals/canaries` | Sampled members that have arrived | An eighth of the time since the arrival, from 1 s to 10 min | The target's twin reads | The hold stays; only three refusals drop the canary |

@@ -5,7 +5,7 @@
 
 mod list;
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -20,7 +20,7 @@ use berth_reconcile::{
 pub use self::list::devices_elsewhere;
 use self::list::{Need, Straggler, StragglerList};
 use crate::arrivals::uninstructed::UninstructedArrivals;
-use crate::member::signs::grant_polls;
+use crate::member::signs::{grant_polls, poll_interval};
 
 const ROUND_INTERVAL: Duration = Duration::from_secs(1);
 /// Delays between the turns of one device. Some devices never register again.
@@ -39,6 +39,8 @@ struct Schedule {
     /// `None` for a removed device. A new epoch starts a new schedule.
     epoch: Option<Epoch>,
     is_first: bool,
+    /// False for the check of a device that has just left its migration.
+    needs_turn: bool,
     is_enrollment_checked: bool,
     /// The last check has listed drift. If that entry ends, the device has probably arrived.
     is_listed: bool,
@@ -50,6 +52,10 @@ pub struct StragglerChecks {
     uninstructed: Arc<UninstructedArrivals>,
     list: StragglerList,
     schedules: HashMap<Straggler, Schedule>,
+    /// The Unix time in milliseconds at which this leader began its checks.
+    started_ms: u64,
+    /// For each scope, the monotonic time of the last turn that an inherited straggler has got.
+    inherited_until: BTreeMap<ScopeNo, Duration>,
 }
 
 impl StragglerChecks {
@@ -60,6 +66,8 @@ impl StragglerChecks {
             uninstructed,
             list: StragglerList::default(),
             schedules: HashMap::new(),
+            started_ms: leader.term.clock.now_ms(),
+            inherited_until: BTreeMap::new(),
         }
     }
 
@@ -74,7 +82,8 @@ impl StragglerChecks {
                 if checks == ROUND_CHECKS_MAX || failed_scopes.contains(&scope) {
                     continue;
                 }
-                if !schedule.is_first && scope.is_some_and(|scope| grant_polls(&self.term, scope, 1).0 == 0) {
+                if schedule.needs_turn && scope.is_some_and(|scope| grant_polls(&self.term, scope, 1).0 == 0)
+                {
                     continue;
                 }
                 checks += 1;
@@ -90,6 +99,7 @@ impl StragglerChecks {
                     _ => schedule.is_enrollment_checked = true,
                 }
                 schedule.is_first = false;
+                schedule.needs_turn = true;
                 schedule.is_listed = self.is_listed(&straggler.device);
                 let mut delay = schedule.delays.next_delay();
                 // A look shows the arrival of a switched straggler only by ending its drift.
@@ -108,6 +118,23 @@ impl StragglerChecks {
         let ended = self.term.directory.newest().migrations().get(no)?.ended_at()?;
         let age = Duration::from_millis(self.term.clock.now_ms().saturating_sub(ended.0));
         Some((age / REST_DIVISOR).min(REST_MAX))
+    }
+
+    /// Gives the next free turn to a device whose migration ended under an earlier leader.
+    ///
+    /// An old cluster has thousands. If all were due at once, they would delay the open migrations and newer stragglers.
+    fn inherit(
+        &mut self,
+        straggler: &Straggler,
+        mapping: Option<&Mapping>,
+        new: Schedule,
+    ) -> Option<Schedule> {
+        let snapshot = self.term.directory.newest();
+        snapshot.migrations().get(straggler.left?.0)?.ended_at().filter(|at| at.0 < self.started_ms)?;
+        let scope = snapshot.topology().scope(mapping?.scope?)?;
+        let until = self.inherited_until.entry(scope.no).or_default();
+        *until = new.due.max(*until + poll_interval(&self.term, scope));
+        Some(Schedule { due: *until, needs_turn: true, ..new })
     }
 
     /// Updates the schedules, and returns those that are due. The longest wait comes first.
@@ -129,11 +156,15 @@ impl StragglerChecks {
                 delays: TURN_DELAYS,
                 epoch,
                 is_first,
+                needs_turn: !is_first,
                 is_enrollment_checked: !is_first,
                 is_listed: false,
             };
-            let schedule =
-                previous.remove(&straggler).filter(|schedule| schedule.epoch == epoch).unwrap_or(new);
+            let schedule = match previous.remove(&straggler) {
+                Some(schedule) if schedule.epoch == epoch => schedule,
+                Some(_) => new,
+                None => self.inherit(&straggler, mapping.as_ref(), new).unwrap_or(new),
+            };
             let is_done = need == Need::OneCheck && schedule.is_enrollment_checked;
             let has_sign = schedule.is_listed && !self.is_listed(&straggler.device);
             if !is_done && (schedule.due <= now || has_sign) {

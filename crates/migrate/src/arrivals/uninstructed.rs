@@ -1,8 +1,10 @@
 //! Looks for the members and stragglers that have moved without an instruction.
 //!
 //! A pointed group sends all its devices to the target, whatever their waves, and a straggler arrives at any time.
-//! Waves, pauses and the end of a migration therefore never stop this task. `search` reads the signs.
+//! Waves, pauses and the end of a migration therefore never stop this task. `search` reads the signs, and `ended` has
+//! the calls that the searches of ended migrations share.
 
+mod ended;
 mod search;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -16,6 +18,7 @@ use futures_util::stream::{FuturesUnordered, StreamExt};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
+use self::ended::SharedCalls;
 use self::search::Search;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -56,6 +59,7 @@ impl Stage {
 pub struct UninstructedArrivals {
     term: Arc<Term>,
     verifier: Verifier,
+    shared: SharedCalls,
     /// The scopes in which a migration's last look has ended.
     cleared: Mutex<BTreeSet<(MigrationNo, ScopeNo, Stage)>>,
     /// The migrations for which a query of a hub has failed in the last look.
@@ -69,6 +73,7 @@ impl UninstructedArrivals {
         Self {
             term,
             verifier,
+            shared: SharedCalls::default(),
             cleared: Mutex::default(),
             blind: Mutex::default(),
             has_cleared: Notify::new(),

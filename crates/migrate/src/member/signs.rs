@@ -6,7 +6,7 @@ use std::collections::HashMap;
 use std::time::Duration;
 
 use berth_core::limits::POLLS_PERCENT;
-use berth_core::{DeviceId, HubNo, Scope, ScopeNo};
+use berth_core::{DeviceId, Hub, HubNo, Scope, ScopeNo};
 use berth_reconcile::{BudgetKey, Gate, Priority, RETRY_DELAY, Term};
 use serde_json::Value;
 
@@ -46,11 +46,15 @@ pub async fn query_rows(term: &Term, no: HubNo, devices: &[&DeviceId]) -> HubAns
         Ok(Some(wait)) if wait <= BUDGET_WAIT_MAX => return HubAnswer::NoBudget(wait),
         Ok(Some(_)) | Err(_) => return HubAnswer::Failed,
     }
+    send_query(term, &hub, devices, Priority::Immediate).await
+}
+
+pub async fn send_query(term: &Term, hub: &Hub, devices: &[&DeviceId], priority: Priority) -> HubAnswer {
     let (text, count) = query_text(devices);
-    if term.azure.check_credential(&hub).await.is_err() {
+    if term.azure.check_credential(hub).await.is_err() {
         return HubAnswer::Failed;
     }
-    let pages = term.azure.query(&hub, &text, Priority::Immediate, parse_row).at_most_pages(QUERY_PAGES_MAX);
+    let pages = term.azure.query(hub, &text, priority, parse_row).at_most_pages(QUERY_PAGES_MAX);
     let Ok(rows) = pages.all_rows().await else { return HubAnswer::Failed };
     let found: HashMap<_, _> = rows.into_iter().collect();
     let row = |device: &&DeviceId| found.get(device.as_str()).copied().unwrap_or_default();
@@ -74,6 +78,11 @@ pub fn grant_polls(term: &Term, no: ScopeNo, wanted: usize) -> (usize, Duration)
 /// Returns the DPS calls a minute for devices that show no sign.
 pub fn poll_rate(term: &Term, scope: &Scope) -> u64 {
     (term.quotas.scope_rate(scope) * POLLS_PERCENT / 100).max(1)
+}
+
+/// Returns the time between two such calls.
+pub fn poll_interval(term: &Term, scope: &Scope) -> Duration {
+    Duration::from_micros(60_000_000 / poll_rate(term, scope))
 }
 
 /// Returns the query, and the number of devices that it names.

@@ -13,11 +13,12 @@ use berth_reconcile::{EXPECTED_PAGE_ROWS, GroupRow, Priority, QueryError, QueryR
 use parking_lot::Mutex;
 
 use self::signs::Look;
+use super::ended::{LOOK_DELAY_MAX, next_look};
 use super::{Stage, UninstructedArrivals};
 use crate::member::signs::{QUERY_DEVICES_MAX, poll_rate};
 
-/// The waits between looks that find nothing.
-const LOOK_DELAYS: Backoff = Backoff::new(Duration::from_secs(10), Duration::from_mins(45));
+/// The waits between the looks of an open migration that find nothing.
+const LOOK_DELAYS: Backoff = Backoff::new(Duration::from_secs(10), LOOK_DELAY_MAX);
 /// The longest wait while a group can move members that no worker watches. A change of a group is noticed as quickly.
 const GROUP_INTERVAL: Duration = Duration::from_mins(2);
 const RETRY_DELAYS: Backoff = Backoff::new(Duration::from_secs(1), GROUP_INTERVAL);
@@ -33,6 +34,8 @@ pub(super) struct Search<'a> {
     look_due: Duration,
     delays: Backoff,
     retries: Backoff,
+    /// The Unix time in milliseconds at which a device or a group last changed, or 0.
+    changed_ms: u64,
     groups: Vec<GroupRow>,
     /// The hashes of the signs that have led to nothing, such as a copy at the target.
     seen: Mutex<HashSet<u64>>,
@@ -53,6 +56,7 @@ impl<'a> Search<'a> {
             look_due: Duration::ZERO,
             delays: LOOK_DELAYS,
             retries: RETRY_DELAYS,
+            changed_ms: 0,
             groups: Vec::new(),
             seen: Mutex::default(),
         }
@@ -113,9 +117,10 @@ impl<'a> Search<'a> {
         let pages = term.directory.newest().scope_devices(scope.no).div_ceil(EXPECTED_PAGE_ROWS);
         // After a migration, no turns of its members share this part of the budget.
         let page_rate = poll_rate(term, &scope) * if self.stage == Stage::Ended { 2 } else { 1 };
-        let page_time = Duration::from_secs(pages * 60 / page_rate);
-        let query_time =
-            Duration::from_secs(devices.div_ceil(QUERY_DEVICES_MAX as u64) * 60 / look.query_rate());
+        let page_time = Duration::from_millis(pages * 60_000 / page_rate);
+        let sharers = self.count_sharers();
+        let queries = (devices * sharers).div_ceil(QUERY_DEVICES_MAX as u64);
+        let query_time = Duration::from_millis(queries * 60_000 / look.query_rate() / sharers);
         let uses_pages = has_groups && if is_last { pages <= devices } else { page_time <= query_time };
         let listed = if uses_pages { look.read_pages().await? } else { 0 };
         let is_uncovered = match self.stage {
@@ -125,14 +130,21 @@ impl<'a> Search<'a> {
         };
         self.uninstructed.blind.lock().remove(&self.no);
         look.read_devices(is_uncovered).await?;
-        let is_urgent = self.stage != Stage::Ended
-            && unwatched > 0
-            && (listed > 0 || is_uncovered)
-            && look.may_move_members();
+        let is_urgent = unwatched > 0 && (listed > 0 || is_uncovered) && look.may_move_members();
         let result = look.finish();
 
         if result == Ok(true) {
-            self.delays.reset();
+            self.restart_delays();
+        }
+        if let Some(ended) = migration.ended_at().filter(|_| self.stage == Stage::Ended) {
+            // The age is in the directory, so a new leader does not start old migrations at the shortest delay.
+            let quiet =
+                Duration::from_millis(term.clock.now_ms().saturating_sub(ended.0.max(self.changed_ms)));
+            // A large look rests for its own time, or older migrations would never get a query.
+            let rested_at =
+                if uses_pages { started_at + page_time } else { term.clock.monotonic() + query_time };
+            self.look_due = next_look(started_at, quiet).max(rested_at);
+            return result;
         }
         let mut delay = self.delays.next_delay();
         if is_urgent {
@@ -143,9 +155,29 @@ impl<'a> Search<'a> {
         result
     }
 
+    /// Counts this search, and the newer ones whose queries it can fill.
+    fn count_sharers(&self) -> u64 {
+        if self.stage != Stage::Ended {
+            return 1;
+        }
+        let snapshot = self.uninstructed.term.directory.newest();
+        let newer = snapshot.migrations().iter().rev().take_while(|other| other.head.no > self.no);
+        1 + newer.filter(|other| Stage::of(other) == Some(Stage::Ended)).take(QUERY_DEVICES_MAX).count()
+            as u64
+    }
+
+    fn restart_delays(&mut self) {
+        self.delays.reset();
+        self.changed_ms = self.uninstructed.term.clock.now_ms();
+    }
+
     async fn refresh_groups(&mut self, scope: &Scope) -> QueryResult<()> {
         let term = &self.uninstructed.term;
-        let mut groups = match term.azure.list_groups(scope, Priority::Spare).all_rows().await {
+        let listing = match self.stage {
+            Stage::Ended => self.uninstructed.shared.groups(term, scope).await,
+            _ => term.azure.list_groups(scope, Priority::Spare).all_rows().await,
+        };
+        let mut groups = match listing {
             // A credential that may not list groups has moved no member of one.
             Err(error) if self.groups.is_empty() && error.cause.is_closed_listing() => Vec::new(),
             groups => groups?,
@@ -154,8 +186,10 @@ impl<'a> Search<'a> {
         groups.retain(|group| !group.policy.uses_webhook || !term.has_hook(scope.no));
         if groups != self.groups {
             self.groups = groups;
-            self.look_due = Duration::ZERO;
-            self.delays.reset();
+            // Before the first look, the groups are only new to this leader.
+            if !std::mem::take(&mut self.look_due).is_zero() {
+                self.restart_delays();
+            }
         }
         Ok(())
     }

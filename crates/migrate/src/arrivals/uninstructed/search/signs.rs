@@ -8,7 +8,7 @@ use berth_core::reconcile::{ASSIGNING_TTL_MS, DPS_LAG_MS, NoHubReason, ObservedR
 use berth_core::{ChunkNo, DeviceId, EvidenceSource, HubNo, Mapping, MemberEvent, Scope, Timestamp};
 use berth_reconcile::{
     DPS_OPERATIONS, FailureCause, Finding, GroupRow, Priority, QueryError, QueryResult, RegistrationRow,
-    Term, is_in_transit,
+    Term, is_in_transit, millis,
 };
 use berth_store::machine::Snapshot;
 use futures_util::{StreamExt, stream};
@@ -16,6 +16,7 @@ use parking_lot::Mutex;
 
 use super::Search;
 use crate::arrivals::uninstructed::Stage;
+use crate::arrivals::uninstructed::ended::LOOK_DELAY_MAX;
 use crate::member::groups::only_hub;
 use crate::member::signs::{HubAnswer, HubRow, QUERY_DEVICES_MAX, query_rows};
 
@@ -203,7 +204,13 @@ impl<'a> Look<'a> {
     async fn query(&self, hub: HubNo, devices: &[(DeviceId, Mapping, HubNo)]) -> usize {
         let at_hub = devices.iter().take_while(|(_, _, other)| *other == hub);
         let ids = Vec::from_iter(at_hub.clone().take(QUERY_DEVICES_MAX).map(|(device, ..)| device));
-        match query_rows(self.term, hub, &ids).await {
+        let answer = match self.search.stage {
+            Stage::Ended => {
+                self.search.uninstructed.shared.query(self.term, (self.search.no, hub), &ids).await
+            }
+            _ => query_rows(self.term, hub, &ids).await,
+        };
+        match answer {
             HubAnswer::Rows(rows) => {
                 for ((device, mapping, _), row) in devices.iter().zip(&rows) {
                     if *row != HubRow::Absent {
@@ -263,6 +270,10 @@ impl<'a> Look<'a> {
         let mut may_lag = sign != Sign::Weak;
         let is_switched = self.is_switched(&self.term.directory.newest(), device);
         for _ in 0..ATTEMPTS_MAX {
+            // A new leader takes each old straggler's copy at a standby for a sign. Together they would delay today's move.
+            if !self.migration.is_recent(self.term.clock.now_ms(), millis(LOOK_DELAY_MAX)) {
+                self.search.uninstructed.shared.await_dps_turn(self.term, self.scope).await;
+            }
             self.term.azure.dps_gate(self.scope).wait_for_spare(DPS_OPERATIONS).await?;
             let verification =
                 self.search.uninstructed.verifier.verify_now(trigger, device, mapping.epoch).await;
