@@ -70,11 +70,14 @@ pub fn compare_enrollment(
     contradicts.then(|| Suspect::DisabledEnrollment(row.device.clone()))
 }
 
-pub fn compare_enrolled_hub(topology: &Topology, row: &EnrollmentRow, mapping: &Mapping) -> Option<Suspect> {
+pub fn compare_enrolled_hub(
+    topology: &Topology,
+    row: &EnrollmentRow,
+    mapping: &Mapping,
+) -> EnrollmentVerdict {
     let state =
         if row.is_disabled { ObservedRegistration::Disabled } else { ObservedRegistration::Unassigned };
-    let verdict = judge_enrollment(topology, mapping, Some((&row.policy, &state)));
-    (verdict != EnrollmentVerdict::Agrees).then(|| Suspect::EnrolledElsewhere(row.device.clone()))
+    judge_enrollment(topology, mapping, Some((&row.policy, &state)))
 }
 
 pub fn compare_registration(

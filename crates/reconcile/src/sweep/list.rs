@@ -1,7 +1,9 @@
 //! Lists one DPS instance or hub page by page, and verifies suspects in batches along the way.
 
-use berth_core::reconcile::{DriftClass, ObservedIdentity, ObservedRegistration, judge_retired_in_group};
-use berth_core::{DeviceId, EvidenceSource, Hub, RegistrationId, Scope, Status};
+use berth_core::reconcile::{
+    Drift, DriftClass, EnrollmentVerdict, ObservedIdentity, ObservedRegistration, judge_retired_in_group,
+};
+use berth_core::{DeviceId, EvidenceSource, Hub, Mapping, RegistrationId, RepairRule, Scope, Status};
 use berth_store::machine::Snapshot;
 use futures_util::TryFutureExt;
 
@@ -16,6 +18,7 @@ use crate::azure::gate::Priority;
 use crate::azure::listing::{EnrollmentRow, GroupRow, Listing};
 use crate::azure::pages::Pages;
 use crate::ids::pass::EnrollmentPass;
+use crate::node::directory::is_awaited_at;
 use crate::outcome::FailureCause;
 use crate::term::drift::list::DriftAspect;
 use crate::term::enrolled_ids::EnrolledIds;
@@ -138,15 +141,48 @@ impl SweepRun {
                     }
                     (None, _) => {}
                 }
-                let mapping = mapping.filter(|mapping| mapping.scope == Some(scope.no));
-                progress.suspects.extend(
-                    mapping.and_then(|mapping| compare_enrolled_hub(snapshot.topology(), &row, &mapping)),
-                );
+                let Some(mapping) = mapping.filter(|mapping| mapping.scope == Some(scope.no)) else {
+                    continue;
+                };
+                match compare_enrolled_hub(snapshot.topology(), &row, &mapping) {
+                    EnrollmentVerdict::Agrees => {}
+                    EnrollmentVerdict::Drift(drift)
+                        if scope.repair != RepairRule::Enforce
+                            && self.lists_arrival(&snapshot, (&row.device, &mapping), &drift).await =>
+                    {
+                        let listed = self.term.drifts.update(
+                            &row.device,
+                            DriftAspect::EnrolledHub,
+                            Some(drift),
+                            Some(scope.no),
+                        );
+                        self.count(&row.device, None, &listed);
+                    }
+                    _ => progress.suspects.push(Suspect::EnrolledElsewhere(row.device)),
+                }
             }
             self.finish_page(progress, page.next.is_none()).await?;
         }
         self.term.set_enrolled(scope.no, enrolled);
         Ok(())
+    }
+
+    /// Returns true for a straggler whose enrollment names a hub that this sweep lists. That listing shows its arrival.
+    ///
+    /// Such an enrollment stays redirected until the device returns. A read of each would slow every sweep for years.
+    async fn lists_arrival(
+        &self,
+        snapshot: &Snapshot,
+        (device, mapping): (&DeviceId, &Mapping),
+        drift: &Drift,
+    ) -> bool {
+        let Some(hub) = drift.theirs.hub.as_ref().and_then(|name| snapshot.topology().resolve_hub(name))
+        else {
+            return false;
+        };
+        self.targets.contains(&SweepTarget::Hub(hub.no))
+            && is_awaited_at(snapshot, device, mapping, hub.no)
+            && self.term.azure.check_credential(hub).await.is_ok()
     }
 
     async fn groups(&self, scope: &Scope) -> Result<Vec<GroupRow>, SweepError> {

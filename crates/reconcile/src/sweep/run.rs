@@ -53,6 +53,7 @@ pub(super) struct SweepRun {
     pub(super) started_ms: u64,
     pub(super) start_revision: Revision,
     pub(super) occasion: Occasion,
+    pub(super) targets: Vec<SweepTarget>,
     /// The length of each listing.
     pub(super) listed_rows: Mutex<BTreeMap<SweepTarget, usize>>,
     pub(super) gaps: Mutex<Gaps>,
@@ -95,6 +96,7 @@ pub(crate) async fn run_sweep(
         started_ms,
         start_revision: snapshot.revision(),
         occasion,
+        targets: plan.iter().map(|plan| plan.target).collect(),
         listed_rows: Mutex::default(),
         gaps: Mutex::default(),
         hash_count: AtomicUsize::new(0),
@@ -114,7 +116,6 @@ pub(crate) async fn run_sweep(
         && feature_level(&snapshot) >= 5
         && snapshot.migrations().open().next().is_some();
     let restored = if has_restored_members { plan.clone() } else { Vec::new() };
-    let targets = Vec::from_iter(plan.iter().map(|plan| plan.target));
     let lists_all = plan == plan_sweep(&leader.term.quotas, &snapshot, &SweepOptions::default());
     drop(snapshot);
     tracing::info!(places = plan.len(), early = !is_requested, "sweep started");
@@ -132,7 +133,11 @@ pub(crate) async fn run_sweep(
     };
     if result.is_ok() {
         run.store_baselines().await;
-        leader.term.sweep_results.lock().gaps.update(run.gaps.into_inner(), &targets, is_whole || lists_all);
+        leader.term.sweep_results.lock().gaps.update(
+            run.gaps.into_inner(),
+            &run.targets,
+            is_whole || lists_all,
+        );
     }
     // A sweep that ends early can have millions of enrollments to free.
     let enrollments = [run.unknown, run.unscoped];
