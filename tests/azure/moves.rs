@@ -6,6 +6,7 @@
 pub mod boxed;
 mod canaries;
 mod destination_hints;
+mod ended;
 mod faults;
 mod former_members;
 pub mod groups;

@@ -18,6 +18,7 @@ mod rollback;
 mod run;
 mod spec;
 mod stage;
+mod stragglers;
 mod traffic;
 pub(crate) mod waiting;
 mod watch;

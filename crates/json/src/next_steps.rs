@@ -63,6 +63,8 @@ pub fn suggested(migration: &v1::Migration) -> Vec<Step> {
             Verb::Complete if phase == Phase::RollingBack || unsettled_members(migration) > 0 => {}
             // Reversing a completed migration requires its member list.
             Verb::Forget if phase == Phase::Completed => {}
+            // Lookups would no longer follow the stragglers.
+            Verb::Forget if migration.outcomes.is_some_and(|outcomes| outcomes.stragglers > 0) => {}
             Verb::RollBack if should_follow(migration) => steps.push(Step::Follow),
             verb => steps.push(Step::Act(verb)),
         }

@@ -30,8 +30,9 @@ pub use enums::{
     state_message, status_from, status_message, tier_from, tier_message,
 };
 pub use migration::{
-    evacuation_from, member_message, migration_message, migration_name, migration_no, migration_spec_from,
-    migration_spec_message, move_message, pair_message, plan_message, ramp_message, step_from, time_message,
+    NEWEST_FIRST, evacuation_from, member_message, migration_message, migration_name, migration_no,
+    migration_spec_from, migration_spec_message, move_message, pair_message, plan_message, ramp_message,
+    step_from, time_message,
 };
 pub use packed::{PackedIds, PackedIdsError, pack_ids};
 pub use provenance::{attach_provenance, take_provenance};

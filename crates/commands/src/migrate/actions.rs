@@ -12,7 +12,7 @@ use berth_ops::review::Review;
 use clap::Args;
 
 use super::plan::ListPlanner;
-use super::{NameArgs, next, review};
+use super::{NameArgs, next, review, stragglers};
 use crate::device::WriteArgs;
 use crate::failure::{EXIT_DONE, Failure};
 use crate::observations;
@@ -80,6 +80,9 @@ pub(super) async fn run(
         // A plan has a long timeout, but an unreachable cluster must fail within the usual one.
         read(client, name).await?;
         reviewed = Some(Review::of_staged(&ListPlanner::new(client, None), name).await);
+    }
+    if matches!(action, Action::Forget) {
+        stragglers::warn(client, name, screen).await;
     }
     let context = Context { expected_revision: step.if_revision, ..context(name, &step.write) };
     let outcome = match action.clone().run(client, context).await {

@@ -34,6 +34,9 @@ use crate::v1::wave_size::Size;
 
 const NAME_PREFIX: &str = "migrations/";
 
+/// The first page token of a listing in descending order, and the prefix of its later tokens. Only the console uses it.
+pub const NEWEST_FIRST: &str = "newest/";
+
 /// Returns a migration's resource name, such as `migrations/17`.
 pub fn migration_name(no: MigrationNo) -> String {
     format!("{NAME_PREFIX}{no}")

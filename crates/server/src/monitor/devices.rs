@@ -14,27 +14,45 @@ use super::conditions::warning;
 /// Time after a cut-over in which a nudged device normally registers and is confirmed.
 const GRACE: Duration = Duration::from_secs(30);
 
+/// Maximum number of ended migrations that get a condition of their own.
+const ENDED_MAX: usize = 5;
 /// Maximum number of conditions of one kind about hubs.
 const HUBS_MAX: usize = 20;
 /// This limit is higher, because the console marks a hub by its condition.
 const OUTAGES_MAX: usize = 100;
 
-pub(super) fn migration_conditions(snapshot: &Snapshot, now: Timestamp) -> impl Iterator<Item = Condition> {
-    snapshot.migrations().iter().filter_map(move |migration| {
-        let (no, devices) = (migration.head.no.0, migration.unreachable(snapshot.topology()));
-        (devices > 0).then(|| {
-            overdue_cut_over(migration, now).unwrap_or_else(|| {
-                let problem = format!(
-                    "migration {no} has {}, which Azure has not seen at the hub that lookups return",
-                    counted(devices, "unreachable device")
-                );
-                let fix = format!(
-                    "read the cause in `berth migrate status {no}`, then make the devices register again"
-                );
-                warning(ConditionKind::DevicesUnreachable, &no.to_string(), problem, &fix)
-            })
-        })
-    })
+/// Reports each open migration with unreachable devices, and the newest of the ended ones. One condition counts the rest.
+pub(super) fn migration_conditions(snapshot: &Snapshot, now: Timestamp) -> Vec<Condition> {
+    let counts =
+        snapshot.migrations().iter().map(|migration| (migration, migration.unreachable(snapshot.topology())));
+    let (mut ended, open): (Vec<_>, Vec<_>) = counts
+        .filter(|(_, devices)| *devices > 0)
+        .partition(|(migration, _)| migration.head.phase.is_terminal());
+    let older = Vec::from_iter(ended.drain(..ended.len().saturating_sub(ENDED_MAX)));
+    let mut found = Vec::from_iter(open.into_iter().chain(ended).map(|(migration, devices)| {
+        overdue_cut_over(migration, now).unwrap_or_else(|| unreachable(migration, devices))
+    }));
+    if let Some((newest, _)) = older.last() {
+        let problem = format!(
+            "Azure has not seen {} of {}, up to migration {}",
+            counted(older.iter().map(|(_, devices)| devices).sum(), "more unreachable device"),
+            counted(older.len() as u64, "older migration"),
+            newest.head.no
+        );
+        let fix = "find them with `berth migrate list`, then make their stragglers register again, or remove the scrapped ones";
+        found.push(warning(ConditionKind::DevicesUnreachable, "older", problem, fix));
+    }
+    found
+}
+
+fn unreachable(migration: &Migration, devices: u64) -> Condition {
+    let no = migration.head.no.0;
+    let problem = format!(
+        "migration {no} has {}, which Azure has not seen at the hub that lookups return",
+        counted(devices, "unreachable device")
+    );
+    let fix = format!("read the cause in `berth migrate status {no}`, then make the devices register again");
+    warning(ConditionKind::DevicesUnreachable, &no.to_string(), problem, &fix)
 }
 
 /// Returns the conditions that follow from the leader's memory. A follower has none.

@@ -16,7 +16,7 @@ const MEMBERS_PER_DEVICE: u64 = 2;
 const MEMBERS_MIN: u64 = 100_000;
 
 const END: &str = "find them with `berth migrate list --open`, then complete or cancel those that are done";
-const FORGET: &str = "find ended migrations with `berth migrate list`, then run `berth migrate forget ID`; keep those that have left devices at an offline hub";
+const FORGET: &str = "find ended migrations with `berth migrate list`, then run `berth migrate forget ID`; keep those whose stragglers can still arrive, which --dry-run names, and those that have left devices at an offline hub";
 const RELABEL: &str = "remove the label with the most values from the devices, or give it fewer values";
 const DELETE: &str = "delete those that are no longer used";
 const REBUILD: &str = "numbers are never reused, so plan to rebuild the directory from an export";

@@ -14,8 +14,8 @@ use berth_core::{
 use berth_edge::audit;
 use berth_edge::listener::{Allowance, StreamActivity};
 use berth_proto::convert::{
-    Consistency, evacuation_from, migration_message, migration_name, migration_no, migration_spec_from,
-    phase_from, step_from,
+    Consistency, NEWEST_FIRST, evacuation_from, migration_message, migration_name, migration_no,
+    migration_spec_from, phase_from, step_from,
 };
 use berth_proto::error::ApiError;
 use berth_proto::internal::MigrationActivity;
@@ -149,22 +149,27 @@ impl Api {
                 return Err(ApiError::invalid("page_size", problem).into());
             }
         };
-        let after = match request.page_token.as_str() {
-            "" => MigrationNo(0),
-            token => migration_no(token).map_err(|problem| ApiError::invalid("page_token", problem))?,
+        let is_descending = request.page_token.starts_with(NEWEST_FIRST);
+        let prefix = if is_descending { NEWEST_FIRST } else { "" };
+        let after = match &request.page_token[prefix.len()..] {
+            "" => None,
+            token => Some(migration_no(token).map_err(|problem| ApiError::invalid("page_token", problem))?),
         };
         let phase = phase_from(request.phase).map_err(|problem| ApiError::invalid("phase", problem))?;
         let consistency = Consistency::from_message(request.consistency.as_ref())?;
         let fresh = self.directory.read(consistency).await?;
-        let mut matching = fresh.snapshot.migrations().iter().filter(|migration| {
+        let mut page = Vec::from_iter(fresh.snapshot.migrations().iter().filter(|migration| {
             let head = &migration.head;
-            head.no > after
+            after.is_none_or(|after| if is_descending { head.no < after } else { head.no > after })
                 && phase.is_none_or(|phase| head.phase == phase)
                 && !(request.open && head.phase.is_terminal())
-        });
-        let page: Vec<_> = matching.by_ref().take(count as usize).collect();
-        let last = page.last().map(|migration| migration.head.no).filter(|_| matching.next().is_some());
-        drop(matching);
+        }));
+        if is_descending {
+            page.reverse();
+        }
+        let has_more = page.len() > count as usize;
+        page.truncate(count as usize);
+        let last = page.last().map(|migration| migration.head.no).filter(|_| has_more);
         let mut migrations = Vec::with_capacity(page.len());
         for migration in page {
             migrations.push(self.describe(&fresh.snapshot, migration).await?);
@@ -172,7 +177,7 @@ impl Api {
         Ok(Response::new(v1::ListMigrationsResponse {
             header: Some(self.header(&fresh)),
             migrations,
-            next_page_token: last.map(migration_name).unwrap_or_default(),
+            next_page_token: last.map(|no| format!("{prefix}{}", migration_name(no))).unwrap_or_default(),
         }))
     }
 

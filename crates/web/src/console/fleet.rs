@@ -9,6 +9,7 @@ use berth_json::format::amount;
 use berth_json::migration::{Place, selector};
 use berth_json::names;
 use berth_ops::read;
+use berth_proto::convert::NEWEST_FIRST;
 use berth_proto::v1;
 use http::StatusCode;
 use maud::{Markup, html};
@@ -58,6 +59,7 @@ pub(super) async fn overview(visit: &Visit) -> Result<View, Problem> {
     .await?;
     let request = v1::ListMigrationsRequest {
         open: true,
+        page_token: NEWEST_FIRST.to_owned(),
         page_size: HIGHLIGHTS_MAX as u32,
         consistency: visit.consistency(),
         ..Default::default()

@@ -251,10 +251,17 @@ fn describe(
             }
             (Some(Action::Complete { stragglers_max: allowed }), effect)
         }
-        Verb::Forget => (
-            Some(Action::Forget),
-            "Berth deletes the migration's history and member list. No device moves.".to_owned(),
-        ),
+        Verb::Forget => {
+            let mut effect =
+                "Berth deletes the migration's history and member list. No device moves.".to_owned();
+            if let Some(outcomes) = migration.outcomes.filter(|outcomes| outcomes.stragglers > 0) {
+                effect += &format!(
+                    " It ended with {}. Berth stops looking for those that have not arrived.",
+                    counted(outcomes.stragglers, "straggler")
+                );
+            }
+            (Some(Action::Forget), effect)
+        }
     };
     let keeps_cordon = matches!(verb, Verb::Cancel | Verb::RollBack) && uncordon_command(migration).is_some();
     (

@@ -7,6 +7,7 @@ use berth_json::names;
 use berth_json::progress::{Progress, Returns};
 use berth_json::standstill::is_stalled;
 use berth_json::waiting::{Reason, blocker};
+use berth_proto::convert::NEWEST_FIRST;
 use berth_proto::v1;
 use futures_util::future::join_all;
 use maud::{Markup, html};
@@ -40,6 +41,7 @@ struct Query {
 pub(super) async fn list(visit: &Visit) -> Result<View, Problem> {
     let Query { show, page_token } = visit.query()?;
     let open = show != "All";
+    let page_token = if page_token.is_empty() { NEWEST_FIRST.to_owned() } else { page_token };
     let page = visit
         .rpc
         .call(v1::ListMigrationsRequest { page_size: PAGE_SIZE, page_token, open, ..Default::default() })

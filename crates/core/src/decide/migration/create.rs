@@ -82,7 +82,12 @@ fn check_migration_count(view: &impl View) -> Result<(), Rejection> {
     }
     let stored = view.migrations().len();
     if stored >= MIGRATIONS_MAX {
-        return Err(full(stored, "kept", MIGRATIONS_MAX, "forget some that have ended"));
+        return Err(full(
+            stored,
+            "kept",
+            MIGRATIONS_MAX,
+            "forget some that have ended and await no stragglers",
+        ));
     }
     Ok(())
 }
