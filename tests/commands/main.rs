@@ -17,6 +17,7 @@ mod losses;
 mod manual;
 mod moves;
 mod operators;
+mod retired;
 mod undo;
 
 use std::io::Write;

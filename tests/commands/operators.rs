@@ -145,16 +145,14 @@ fn bulk_removal_requires_confirmation_and_valid_input() {
     assert_eq!(run(&bed, "device list --ids-only").out, "d0\n");
 }
 
-/// Moves a device when the command prints its first warning, which is between selection and removal.
-struct MoveOnWarning(Option<String>);
+/// Runs a command when a removal prints its first warning, which is between selection and removal.
+struct RunOnWarning(Option<String>, &'static str);
 
-impl std::io::Write for MoveOnWarning {
+impl std::io::Write for RunOnWarning {
     fn write(&mut self, bytes: &[u8]) -> std::io::Result<usize> {
         if let Some(endpoint) = self.0.take() {
-            let mover = std::thread::spawn(move || {
-                super::berth_at(&endpoint, &split_args("device move d1 --to h3.example"))
-            });
-            mover.join().unwrap().assert_exit(0, &[]);
+            let args = split_args(self.1);
+            std::thread::spawn(move || super::berth_at(&endpoint, &args)).join().unwrap().assert_exit(0, &[]);
         }
         Ok(bytes.len())
     }
@@ -164,14 +162,24 @@ impl std::io::Write for MoveOnWarning {
     }
 }
 
-#[test]
-fn bulk_removal_keeps_device_moved_after_selection() {
+/// Returns the exit code of a removal that `change` overtakes, and the remaining devices.
+fn remove_beside(change: &'static str) -> (u8, String) {
     let bed = bed_with_devices(3);
     value(&bed, "migrate create d0 --cut-over --to h2.example");
     let line = format!("berth device remove --hub h1.example --yes --endpoints {}", bed.endpoint);
-    let stderr = MoveOnWarning(Some(bed.endpoint.clone()));
-    assert_eq!(berth::run_with(split_args(&line), Box::new(std::io::sink()), Box::new(stderr)), 1);
-    assert_eq!(run(&bed, "device list -q").out, "d1\n");
+    let stderr = RunOnWarning(Some(bed.endpoint.clone()), change);
+    let code = berth::run_with(split_args(&line), Box::new(std::io::sink()), Box::new(stderr));
+    (code, run(&bed, "device list -q").out)
+}
+
+#[test]
+fn bulk_removal_keeps_device_moved_after_selection() {
+    assert_eq!(remove_beside("device move d1 --to h3.example"), (1, "d1\n".to_owned()));
+}
+
+#[test]
+fn bulk_removal_takes_device_labelled_after_selection() {
+    assert_eq!(remove_beside("device assign d1 --label ring=1"), (0, String::new()));
 }
 
 #[test]

@@ -2,6 +2,7 @@
 
 mod labels;
 mod remove;
+mod retired;
 mod target;
 
 use berth_client::{ApiError, Client, Error, v1};
@@ -21,6 +22,7 @@ use crate::table::{Column, cell};
 
 use labels::LabelChange;
 pub use remove::Selection;
+pub(crate) use retired::RetiredArgs;
 
 /// Maximum number of devices per page.
 const PAGE_SIZE: u32 = 5_000;
@@ -144,6 +146,8 @@ struct GetArgs {
 struct ListArgs {
     #[command(flatten)]
     filter: FilterArgs,
+    #[command(flatten)]
+    retired: RetiredArgs,
     /// Maximum number of devices to list; lists all if omitted or 0
     #[arg(long)]
     limit: Option<u64>,
@@ -354,14 +358,16 @@ async fn list(common: &GlobalArgs, args: ListArgs, screen: &mut Screen) -> Resul
     let mut listing =
         Listing::new(&COLUMNS, args.limit.unwrap_or(0), screen).first_column_only(args.ids_only);
     let mut pages = common.client()?.list(v1::ListRequest {
-        page_size: listing.page_size(PAGE_SIZE),
-        filter: Some(args.filter.into_filter()),
+        page_size: if args.retired.is_set() { PAGE_SIZE } else { listing.page_size(PAGE_SIZE) },
+        filter: Some(args.retired.narrow(args.filter.into_filter())),
         consistency: Some(args.read.consistency),
         ..Default::default()
     });
+    let selects = args.retired.selects();
     while !listing.is_full()
-        && let Some(page) = pages.next().await?
+        && let Some(mut page) = pages.next().await?
     {
+        page.devices.retain(&selects);
         if page.devices.len() == PAGE_SIZE as usize && std::mem::take(&mut needs_hint) {
             stderr.line(&format!(
                 "berth: listing {PAGE_SIZE} or more devices; use --limit or a filter for fewer, or --ids-only"

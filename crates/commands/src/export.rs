@@ -13,7 +13,7 @@ use serde_json::json;
 use tokio::sync::mpsc;
 
 use crate::atomic_file::AtomicFile;
-use crate::device::FilterArgs;
+use crate::device::{FilterArgs, RetiredArgs};
 use crate::device_list::labels_text;
 use crate::failure::{EXIT_DONE, Failure};
 use crate::options::{GlobalArgs, ReadArgs};
@@ -40,7 +40,7 @@ pub struct ExportArgs {
     #[arg(long, value_name = "FILE")]
     out: Option<PathBuf>,
     /// Export the topology for `berth apply` instead of the devices: TOML, or JSON or YAML by file extension
-    #[arg(long, conflicts_with_all = ["format", "escape_formulas", "FilterArgs"])]
+    #[arg(long, conflicts_with_all = ["format", "escape_formulas", "FilterArgs", "RetiredArgs"])]
     topology: bool,
     /// File format; defaults to the file extension (.json means jsonl), then --output, then csv
     #[arg(long)]
@@ -51,6 +51,8 @@ pub struct ExportArgs {
     escape_formulas: bool,
     #[command(flatten)]
     filter: FilterArgs,
+    #[command(flatten)]
+    retired: RetiredArgs,
     #[command(flatten)]
     read: ReadArgs,
 }
@@ -125,7 +127,7 @@ async fn export(common: &GlobalArgs, args: ExportArgs, screen: &mut Screen) -> R
     if args.topology {
         return export_topology(&client, args, screen).await;
     }
-    let filter = args.filter.into_filter();
+    let (filter, selects) = (args.retired.narrow(args.filter.into_filter()), args.retired.selects());
     let request = v1::ExportRequest {
         consistency: Some(args.read.consistency),
         partitions: PARTITIONS,
@@ -154,7 +156,8 @@ async fn export(common: &GlobalArgs, args: ExportArgs, screen: &mut Screen) -> R
     let mut encoder = ExportEncoder::new(format, args.escape_formulas)?;
     let mut file = out_path.as_deref().map(AtomicFile::create).transpose()?;
     while let Some(message) = receiver.recv().await {
-        let message = message?;
+        let mut message = message?;
+        message.devices.retain(&selects);
         for device in &message.devices {
             encoder.write(device)?;
         }

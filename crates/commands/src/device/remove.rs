@@ -1,40 +1,41 @@
 //! `berth device remove`: removes one device or many.
 //!
-//! Bulk removal first selects all devices, then removes each one on the condition that its epoch is unchanged.
+//! Bulk removal first selects all devices. It removes them in batches, on the condition that they have not changed since.
+//! A device that a batch refuses is removed alone, on the condition that its epoch is unchanged.
+
+mod writer;
 
 use std::collections::BTreeMap;
 
-use berth_client::{ApiError, Client, v1};
-use berth_core::{Rejection, counted, pluralize};
+use berth_client::{Client, v1};
+use berth_core::{counted, pluralize};
 use berth_json::azure_advice::REMOVAL_WARNING;
 use berth_json::device::Removed;
 use clap::{ArgGroup, Args};
-use futures_util::StreamExt;
 use futures_util::future::LocalBoxFuture;
 use serde_json::json;
 
-use super::{FilterArgs, PAGE_SIZE, WriteArgs, at_epoch};
+use super::{FilterArgs, PAGE_SIZE, RetiredArgs, WriteArgs, at_epoch};
 use crate::failure::{EXIT_DONE, EXIT_NOT_FOUND, EXIT_REFUSED, Failure};
 use crate::migrate::ids::{IdArgs, IdList};
 use crate::migrate::mappings;
 use crate::options::GlobalArgs;
 use crate::present;
-use crate::progress::Progress;
 use crate::screen::{Format, Screen};
 
 /// Maximum number of devices in one bulk removal. The selection is held in memory.
 const DEVICES_MAX: usize = 2_000_000;
-/// Maximum number of concurrent removals.
-const IN_FLIGHT: usize = 128;
 /// Number of IDs shown in a preview.
 const SAMPLE_SIZE: usize = 10;
+const RETIRED_WARNING: &str = "warning: devices that are still boxed or in repair also count as retired, unless an operator \
+    placed them; a removed device loses its labels and its seat";
 
 #[derive(Debug, Args)]
 #[command(
     group(ArgGroup::new("devices").required(true).multiple(true)
-        .args(["ids", "ids_file", "hub", "stamp", "statuses", "labels", "scope"])),
+        .args(["ids", "ids_file", "hub", "stamp", "statuses", "labels", "scope", "retired", "retired_for"])),
     group(ArgGroup::new("filters").multiple(true).conflicts_with_all(["ids", "ids_file"])
-        .args(["hub", "stamp", "statuses", "labels", "scope"])),
+        .args(["hub", "stamp", "statuses", "labels", "scope", "retired", "retired_for"])),
     after_help = "\
 Several IDs, a file or a filter start a bulk removal of up to 2,000,000 devices. Preview it with --dry-run and confirm it
 with --yes.
@@ -46,6 +47,8 @@ pub(super) struct RemoveArgs {
     listed: IdArgs,
     #[command(flatten)]
     filter: FilterArgs,
+    #[command(flatten)]
+    retired: RetiredArgs,
     /// Fail unless the mapping is at this epoch (single device only)
     #[arg(long, value_name = "EPOCH")]
     if_epoch: Option<u64>,
@@ -71,7 +74,10 @@ pub(super) async fn run(common: &GlobalArgs, args: RemoveArgs, screen: &mut Scre
     }
     let selection = match args.listed.into_list(screen)? {
         Some(ids) => Selection::from_ids(&client, &ids, args.ignore_missing, screen).await?,
-        None => Selection::from_filter(&client, args.filter.into_filter(), |_| true).await?,
+        None => {
+            let filter = args.retired.narrow(args.filter.into_filter());
+            Selection::from_filter(&client, filter, &args.retired.selects()).await?
+        }
     };
     if selection.is_over_limit() {
         return Err(too_many());
@@ -80,6 +86,9 @@ pub(super) async fn run(common: &GlobalArgs, args: RemoveArgs, screen: &mut Scre
     let migrating: u64 = selection.migrating.values().sum();
     if migrating > 0 {
         screen.print_diagnostic(&format!("warning: {migrating} of these devices are in a migration"));
+    }
+    if args.retired.is_set() && selected > 0 && (dry_run || !args.yes) {
+        screen.print_diagnostic(RETIRED_WARNING);
     }
     let azure_warning = selection.has_scope.then_some(REMOVAL_WARNING);
     present::print_azure_warning(azure_warning, screen);
@@ -92,7 +101,7 @@ pub(super) async fn run(common: &GlobalArgs, args: RemoveArgs, screen: &mut Scre
     } else if dry_run {
         screen.print_text(&preview)?;
     } else if args.yes {
-        (kept, left) = selection.remove_each(&client, &args.write.reason, screen).await?;
+        (kept, left) = writer::remove(&client, &selection, &args.write.reason, screen).await?;
         screen.print_text(&format!(
             "Removed {} of {selected} {noun}.",
             selected - kept,
@@ -153,6 +162,8 @@ fn too_many() -> Failure {
 /// Devices selected for removal. The public futures are boxed, so that only this crate compiles them.
 #[derive(Default)]
 pub struct Selection {
+    /// A revision that was read before any of the devices.
+    revision: u64,
     epochs: BTreeMap<String, u64>,
     /// Number of selected devices in each migration.
     migrating: BTreeMap<String, u64>,
@@ -163,14 +174,25 @@ pub struct Selection {
 }
 
 impl Selection {
-    /// Selects devices that match `filter` and whose ID passes `include`. Stops once the limit is exceeded.
-    pub fn from_filter(
-        client: &Client,
+    /// Reads the revision. A node's status would not do: if it lags, batches refuse the devices that have changed meanwhile.
+    async fn start(client: &Client) -> Result<Self, Failure> {
+        let request = v1::GetCapacityRequest {
+            page_size: 1,
+            consistency: berth_client::linearizable(),
+            ..Default::default()
+        };
+        let revision = present::revision(client.get_capacity(request).await?.header.as_ref());
+        Ok(Self { revision, ..Self::default() })
+    }
+
+    /// Selects devices that match `filter` and pass `include`. Stops once the limit is exceeded.
+    pub fn from_filter<'a>(
+        client: &'a Client,
         filter: v1::DeviceFilter,
-        include: fn(&str) -> bool,
-    ) -> LocalBoxFuture<'_, Result<Self, Failure>> {
+        include: &'a dyn Fn(&v1::Mapping) -> bool,
+    ) -> LocalBoxFuture<'a, Result<Self, Failure>> {
         Box::pin(async move {
-            let mut selection = Self::default();
+            let mut selection = Self::start(client).await?;
             let mut pages = client.list(v1::ListRequest {
                 page_size: PAGE_SIZE,
                 filter: Some(filter),
@@ -180,7 +202,7 @@ impl Selection {
             while !selection.is_over_limit()
                 && let Some(page) = pages.next().await?
             {
-                for mapping in page.devices.into_iter().filter(|mapping| include(&mapping.device_id)) {
+                for mapping in page.devices.into_iter().filter(include) {
                     selection.add(mapping);
                 }
             }
@@ -208,7 +230,7 @@ impl Selection {
         if valid > DEVICES_MAX as u64 {
             return Err(too_many());
         }
-        let mut selection = Self::default();
+        let mut selection = Self::start(client).await?;
         mappings::for_each(client, ids, screen, |line, id, mapping, screen| match mapping {
             Some(mapping) => selection.add(mapping),
             None => {
@@ -255,59 +277,6 @@ impl Selection {
         reason: &'a str,
         screen: &'a mut Screen,
     ) -> LocalBoxFuture<'a, Result<u64, Failure>> {
-        Box::pin(async move { Ok(self.remove_each(client, reason, screen).await?.0) })
-    }
-
-    /// Also returns the number of devices that left each migration.
-    async fn remove_each(
-        &self,
-        client: &Client,
-        reason: &str,
-        screen: &mut Screen,
-    ) -> Result<(u64, BTreeMap<String, u64>), Failure> {
-        let calls = self.epochs.iter().map(|(id, epoch)| async move {
-            let request = v1::RemoveRequest {
-                reason: reason.to_owned(),
-                device_id: id.clone(),
-                precondition: Some(at_epoch(*epoch)),
-                ..Default::default()
-            };
-            (id, client.remove(request).await)
-        });
-        let mut results = futures_util::stream::iter(calls).buffer_unordered(IN_FLIGHT);
-        let mut progress = Progress::new("devices removed", Some(self.count()));
-        let (mut removed, mut kept, mut left) = (0, 0, BTreeMap::new());
-        while let Some((id, result)) = results.next().await {
-            match result {
-                Ok(response) => {
-                    removed += 1;
-                    if !response.left_migration.is_empty() {
-                        *left.entry(response.left_migration).or_default() += 1;
-                    }
-                }
-                Err(error) => match error.api_error() {
-                    Some(ApiError::Rejected(Rejection::DeviceUnknown { .. })) => removed += 1,
-                    Some(ApiError::Rejected(Rejection::EpochMismatch { .. })) => {
-                        kept += 1;
-                        screen.print_diagnostic(&format!(
-                            "device `{id}` changed after it was selected and was kept"
-                        ));
-                    }
-                    _ => {
-                        let cause = Failure::from(error);
-                        let message = format!(
-                            "removal stopped after at least {removed} of {}; run the command again, with \
-                             --ignore-missing if it lists IDs. Device `{id}`: {}",
-                            self.count(),
-                            cause.message
-                        );
-                        return Err(Failure { message, ..cause });
-                    }
-                },
-            }
-            progress.update(removed, screen);
-        }
-        progress.finish();
-        Ok((kept, left))
+        Box::pin(async move { Ok(writer::remove(client, self, reason, screen).await?.0) })
     }
 }

@@ -39,10 +39,13 @@ pub(super) async fn run(common: &GlobalArgs, args: &CleanArgs, screen: &mut Scre
     for hub in (0..HUBS).map(prepare::hub) {
         loop {
             let filter = v1::DeviceFilter { hub: hub.clone(), stamp: STAMP.to_owned(), ..Default::default() };
-            let selection = match Selection::from_filter(&client, filter, is_generated).await {
-                Err(failure) if failure.code == EXIT_NOT_FOUND => break,
-                result => result?,
-            };
+            let selection =
+                match Selection::from_filter(&client, filter, &|mapping| is_generated(&mapping.device_id))
+                    .await
+                {
+                    Err(failure) if failure.code == EXIT_NOT_FOUND => break,
+                    result => result?,
+                };
             devices += selection.count();
             if args.dry_run {
                 break;

@@ -1,0 +1,49 @@
+//! The flags that select retired devices. The API filters only by status, so the command does the rest.
+
+use std::time::Duration;
+
+use berth_client::v1;
+use clap::Args;
+
+use crate::parse;
+
+#[derive(Debug, Clone, Copy, Args)]
+pub(crate) struct RetiredArgs {
+    /// Only retired devices, whose hubs have no identity for them; they may be scrapped, boxed or in repair
+    #[arg(long, conflicts_with = "statuses")]
+    retired: bool,
+    /// Only devices that have been retired for at least this long, such as 90d
+    #[arg(long, value_name = "DURATION", value_parser = parse::duration, conflicts_with = "statuses")]
+    retired_for: Option<Duration>,
+}
+
+impl RetiredArgs {
+    pub(crate) fn is_set(self) -> bool {
+        self.retired || self.retired_for.is_some()
+    }
+
+    pub(crate) fn narrow(self, mut filter: v1::DeviceFilter) -> v1::DeviceFilter {
+        if self.is_set() {
+            filter.statuses = vec![v1::MappingStatus::Unassigned.into()];
+        }
+        filter
+    }
+
+    /// Returns the test for the rows of a narrowed filter.
+    pub(crate) fn selects(self) -> impl Fn(&v1::Mapping) -> bool {
+        let latest = self
+            .retired_for
+            .map(|age| i128::from(berth_host::since_epoch().as_secs()) - i128::from(age.as_secs()));
+        move |mapping| {
+            !self.is_set()
+                || retired_at(mapping).is_some_and(|at| latest.is_none_or(|latest| i128::from(at) <= latest))
+        }
+    }
+}
+
+/// Returns the Unix time at which a device was retired. A device that an operator has placed has other evidence.
+fn retired_at(mapping: &v1::Mapping) -> Option<i64> {
+    let evidence = mapping.evidence.filter(|evidence| evidence.source() == v1::EvidenceSource::Dps)?;
+    let is_retired = mapping.status() == v1::MappingStatus::Unassigned && !mapping.hub.is_empty();
+    Some(evidence.time.filter(|_| is_retired)?.seconds)
+}
