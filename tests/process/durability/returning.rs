@@ -5,11 +5,13 @@ use std::time::{Duration, Instant};
 
 use berth_tests::final_check::expect_errors;
 use berth_tests::load::{Caller, read_at};
-use berth_tests::process::{Cluster, ClusterOptions, Health, copy_dir, eventually};
+use berth_tests::process::{Cluster, ClusterOptions, Health, Security, copy_dir, eventually};
+use tokio::io::AsyncWriteExt;
 
 use crate::cluster::membership::{cluster_command, wait_for_voters};
 use crate::common::{binary, rounds, write};
 use crate::operations::environment::berth;
+use crate::security::secure_clients;
 
 /// How long a test watches for something that must not happen. It is enough for an election, and well below the 3 s
 /// that a restarted node waits for a silent voter.
@@ -237,6 +239,23 @@ async fn superseded_majority_exits_and_stays_refused() {
         cluster.spawn(1);
         assert_has_device(&cluster, 1, 1).await;
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn recovered_node_probes_a_former_address_without_warnings() {
+    let mut cluster = secure_clients::start(3, Security::Tls).await;
+    (0..3).for_each(|node| cluster.kill(node));
+    let (dir, tls) = (cluster.nodes()[0].data_dir.to_str().unwrap(), cluster.certs().node());
+    let recovered = berth(&["recover", "--data-dir", dir, "--lost", "n2,n3", "--tls", tls.to_str().unwrap()]);
+    assert_eq!(recovered.code, Some(0), "{}", recovered.err);
+    let stranger = tokio::net::TcpListener::bind(cluster.nodes()[1].peer).await.unwrap();
+    cluster.clear_log(0);
+    cluster.spawn(0);
+    for _ in 0..3 {
+        let (mut stream, _) = stranger.accept().await.unwrap();
+        stream.write_all(b"SSH-2.0-another-service\r\n").await.unwrap();
+    }
+    assert!(!cluster.log(0).contains("cannot authenticate"), "{}", cluster.log(0));
 }
 
 #[test]

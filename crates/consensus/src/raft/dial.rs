@@ -43,6 +43,11 @@ pub trait Dial: Send + Sync + 'static {
     /// Connects to `addr`, a `host:port`.
     fn dial(&self, addr: String) -> BoxFuture<'static, io::Result<Box<dyn PeerIo>>>;
 
+    /// Like [`Self::dial`], but logs no warning. The name may be gone, or another service may have the address.
+    fn dial_quietly(&self, addr: String) -> BoxFuture<'static, io::Result<Box<dyn PeerIo>>> {
+        self.dial(addr)
+    }
+
     /// Returns the time limit for [`Self::dial`].
     fn timeout(&self) -> Duration {
         CONNECT_TIMEOUT
@@ -56,6 +61,11 @@ impl Dial for TcpDial {
     fn dial(&self, addr: String) -> BoxFuture<'static, io::Result<Box<dyn PeerIo>>> {
         Box::pin(async move { NAMES.connect(&addr).await?.until_contradicted() })
     }
+
+    fn dial_quietly(&self, addr: String) -> BoxFuture<'static, io::Result<Box<dyn PeerIo>>> {
+        static QUIET_NAMES: Names = Names::new(look_up, PATIENCE, |_| {});
+        Box::pin(async move { QUIET_NAMES.connect(&addr).await?.until_contradicted() })
+    }
 }
 
 /// Adds mutual TLS to another dialer.
@@ -67,26 +77,50 @@ pub struct TlsDial {
     pub allows_plain: bool,
 }
 
-impl Dial for TlsDial {
-    fn dial(&self, addr: String) -> BoxFuture<'static, io::Result<Box<dyn PeerIo>>> {
+impl TlsDial {
+    fn connect(&self, addr: String, is_quiet: bool) -> BoxFuture<'static, io::Result<Box<dyn PeerIo>>> {
         let Self { inner, tls, allows_plain } = self.clone();
         Box::pin(async move {
-            let stream = tokio::time::timeout(inner.timeout(), inner.dial(addr.clone())).await??;
+            let dial = || if is_quiet { inner.dial_quietly(addr.clone()) } else { inner.dial(addr.clone()) };
+            let stream = tokio::time::timeout(inner.timeout(), dial()).await??;
             match tls.connect(tls.node_name(), stream).await {
                 Ok(stream) => Ok(Box::new(stream) as Box<dyn PeerIo>),
-                Err(HandshakeError::NotTls | HandshakeError::Closed) if allows_plain => {
-                    inner.dial(addr).await
-                }
+                Err(HandshakeError::NotTls | HandshakeError::Closed) if allows_plain => dial().await,
                 Err(error) => {
-                    warn_unauthenticated(&addr, &error.to_string());
+                    if !is_quiet {
+                        warn_unauthenticated(&addr, &error.to_string());
+                    }
                     Err(error.into())
                 }
             }
         })
     }
+}
+
+impl Dial for TlsDial {
+    fn dial(&self, addr: String) -> BoxFuture<'static, io::Result<Box<dyn PeerIo>>> {
+        self.connect(addr, false)
+    }
+
+    fn dial_quietly(&self, addr: String) -> BoxFuture<'static, io::Result<Box<dyn PeerIo>>> {
+        self.connect(addr, true)
+    }
 
     fn timeout(&self) -> Duration {
         self.inner.timeout() + HANDSHAKE_TIMEOUT
+    }
+}
+
+/// Makes each dial of another dialer a quiet one.
+pub(super) struct QuietDial(pub(super) Arc<dyn Dial>);
+
+impl Dial for QuietDial {
+    fn dial(&self, addr: String) -> BoxFuture<'static, io::Result<Box<dyn PeerIo>>> {
+        self.0.dial_quietly(addr)
+    }
+
+    fn timeout(&self) -> Duration {
+        self.0.timeout()
     }
 }
 

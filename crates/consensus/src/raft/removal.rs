@@ -44,7 +44,7 @@ pub(super) async fn watch(raft: Raft, links: Arc<PeerLinks>, port: Arc<PeerPort>
 /// Old nodes may not know any current address. A majority of them would otherwise run as a second cluster.
 pub(super) async fn notify_former_peers(links: Arc<PeerLinks>) {
     let notify = async |addr: String| loop {
-        let _ = links.hello(&addr).await;
+        links.hello_former_peer(&addr).await;
         tokio::time::sleep(POLL_INTERVAL).await;
     };
     join_all(links.identity_store().identity().former_peers.into_iter().map(notify)).await;

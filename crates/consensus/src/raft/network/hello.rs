@@ -40,6 +40,15 @@ async fn probe_with(dial: Arc<dyn Dial>, addr: &str) -> Result<pb::HelloResponse
 impl PeerLinks {
     /// Exchanges identities with the node at `addr`. Fails if either node is superseded.
     pub async fn hello(&self, addr: &str) -> Result<pb::HelloResponse, Status> {
+        self.hello_on(Lane::Control, addr).await
+    }
+
+    /// Tells a node of the cluster before its restore, if one still has `addr`, that it is superseded.
+    pub(in crate::raft) async fn hello_former_peer(&self, addr: &str) {
+        let _ = self.hello_on(Lane::FormerPeers, addr).await;
+    }
+
+    async fn hello_on(&self, lane: Lane, addr: &str) -> Result<pb::HelloResponse, Status> {
         let identity = self.identity_store.identity();
         let request = pb::HelloRequest {
             name: identity.name,
@@ -49,9 +58,9 @@ impl PeerLinks {
             peer_addr: self.addresses.advertised(),
             applied_index: self.detector.applied().map(|applied| applied.index),
         };
-        let mut client = self.client(addr, Lane::Control).map_err(Status::invalid_argument)?;
+        let mut client = self.client(addr, lane).map_err(Status::invalid_argument)?;
         let hello = with_timeout(HELLO_TIMEOUT, client.hello(request)).await.inspect_err(|status| {
-            if status.code() == Code::Unauthenticated {
+            if status.code() == Code::Unauthenticated && lane != Lane::FormerPeers {
                 warn_unauthenticated(addr, status.message());
             }
         })?;
