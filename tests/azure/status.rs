@@ -4,4 +4,5 @@ mod advice;
 mod blind;
 pub mod reachability;
 mod refused_credential;
+mod retired;
 mod trouble;

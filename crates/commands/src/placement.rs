@@ -9,6 +9,7 @@ use clap::Args;
 use serde_json::{Value, json};
 
 use crate::failure::{EXIT_DONE, Failure};
+use crate::observations;
 use crate::options::{GlobalArgs, ReadArgs};
 use crate::parse;
 use crate::screen::{Format, Screen};
@@ -41,10 +42,11 @@ pub struct SuggestArgs {
     read: ReadArgs,
 }
 
-const STAMP_COLUMNS: [Column<StampUsage>; 10] = [
+const STAMP_COLUMNS: [Column<StampUsage>; 11] = [
     Column::new("STAMP", |stamp| cell(&stamp.usage.name)),
     Column::new("STATE", |stamp| cell(&stamp.usage.state)),
     Column::new("DEVICES", |stamp| cell(&stamp.usage.devices)),
+    Column::optional("RETIRED", |stamp| cell(&stamp.retired.filter(|count| *count > 0))),
     Column::new("RESERVED", |stamp| cell(&stamp.usage.reserved)),
     Column::new("SOFT LIMIT", |stamp| limit(stamp.usage.capacity.soft)),
     Column::new("HARD LIMIT", |stamp| limit(stamp.usage.capacity.hard)),
@@ -54,11 +56,12 @@ const STAMP_COLUMNS: [Column<StampUsage>; 10] = [
     Column::new("", |stamp| cell(&stamp.cost.as_ref()?.currency)),
 ];
 
-const HUB_COLUMNS: [Column<HubUsage>; 8] = [
+const HUB_COLUMNS: [Column<HubUsage>; 9] = [
     Column::new("HUB", |hub| cell(&hub.usage.name)),
     Column::new("STAMP", |hub| cell(&hub.stamp)),
     Column::new("STATE", |hub| cell(&hub.usage.state)),
     Column::new("DEVICES", |hub| cell(&hub.usage.devices)),
+    Column::optional("RETIRED", |hub| cell(&hub.retired.filter(|count| *count > 0))),
     Column::new("RESERVED", |hub| cell(&hub.usage.reserved)),
     Column::new("SOFT LIMIT", |hub| cell(&hub.usage.capacity.soft)),
     Column::new("HARD LIMIT", |hub| hub_limit(&hub.usage.capacity)),
@@ -78,7 +81,10 @@ pub async fn capacity(common: &GlobalArgs, args: CapacityArgs, screen: &mut Scre
         consistency: Some(args.read.consistency),
         ..Default::default()
     };
-    let report = CapacityReport::new(&read::capacity(&common.client()?, request).await?);
+    let client = common.client()?;
+    let capacity = read::capacity(&client, request).await?;
+    let observed = read::observe_fleet(&client.with_deadline(observations::TIMEOUT)).await;
+    let report = CapacityReport::new(&capacity, &observed);
     if screen.format == Format::Table {
         screen.print_table(&STAMP_COLUMNS, &report.stamps)?;
         screen.print_text("")?;

@@ -81,12 +81,13 @@ pub enum AllocationError {
     Duplicate { device: DeviceId, drift: Box<Drift> },
     #[error(
         "none of the linked hubs accepts device `{device}`: each is full, cordoned, or in a stamp without \
-         the requested labels; raise a capacity, or uncordon one"
+         the requested labels; raise a capacity, or uncordon one; retired devices keep their seats"
     )]
     NoCapacity { device: DeviceId },
     #[error(
         "no linked hub on the stamp of route `{route}` accepts device `{device}`: each is full, cordoned or missing from \
-         the enrollment's hub list, or the stamp lacks the requested labels; correct that, or move the tenant with its route"
+         the enrollment's hub list, or the stamp lacks the requested labels; correct that, or move the tenant with its route; \
+         retired devices keep their seats"
     )]
     RouteFull { device: DeviceId, route: RouteKey },
     #[error(

@@ -89,9 +89,9 @@ documents! {
     }
 
     /// Device counts of stamps and hubs.
-    CapacityReport(response: &v1::GetCapacityResponse) {
-        stamps: Vec<StampUsage> = each(&response.stamps, StampUsage::new),
-        hubs: Vec<HubUsage> = each(&response.hubs, HubUsage::new),
+    CapacityReport(response: &v1::GetCapacityResponse, observed: &v1::GetObservationsResponse) {
+        stamps: Vec<StampUsage> = each(&response.stamps, |usage| StampUsage::new(usage, observed)),
+        hubs: Vec<HubUsage> = each(&response.hubs, |usage| HubUsage::new(usage, observed)),
         header: Option<Header> = Header::of(&response.header),
     }
 
@@ -105,17 +105,30 @@ documents! {
         headroom: Option<u64> = usage.headroom,
     }
 
-    StampUsage(usage: &v1::Usage) {
+    StampUsage(usage: &v1::Usage, observed: &v1::GetObservationsResponse) {
         #[serde(flatten)]
         usage: Usage = Usage::new(usage),
+        /// The retired ones among the devices, at most a minute ago. Null unless the leader has counted them.
+        retired: Option<u64> = count_retired(observed, usage, |hub| &hub.stamp),
         cost: Option<Price> = usage.cost.as_ref().map(Price::new),
         total_per_month: String = amount(usage.total_micros_per_month),
         per_device_month: Option<String> = usage.micros_per_device_month.map(amount),
     }
 
-    HubUsage(usage: &v1::Usage) {
+    HubUsage(usage: &v1::Usage, observed: &v1::GetObservationsResponse) {
         #[serde(flatten)]
         usage: Usage = Usage::new(usage),
+        /// The retired ones among the devices, at most a minute ago. Null unless the leader has counted them.
+        retired: Option<u64> = count_retired(observed, usage, |hub| &hub.hub),
         stamp: String = usage.stamp.clone(),
     }
+}
+
+fn count_retired(
+    observed: &v1::GetObservationsResponse,
+    usage: &v1::Usage,
+    place: fn(&v1::RetiredDevices) -> &String,
+) -> Option<u64> {
+    let hubs = observed.retired_devices.iter().filter(|hub| *place(hub) == usage.name);
+    observed.retired_devices_counted.then(|| hubs.map(|hub| hub.devices).sum())
 }

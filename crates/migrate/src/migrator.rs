@@ -52,6 +52,7 @@ pub struct MoveProblems {
     pub outages: Vec<(HubName, Health, u64)>,
     /// The hubs that have lost most of their identities, each with the number of those.
     pub lost_identities: Vec<(HubName, u64)>,
+    pub retired_devices: Vec<v1::RetiredDevices>,
     /// The hubs at which the configured credential does not work.
     pub refusing_hubs: Vec<HubName>,
     /// The scopes whose DPS instances are down. The flag is true if the cause is the credential.
@@ -198,6 +199,7 @@ impl Migrator {
             awaited_hubs: awaited_hubs(&moves.leader),
             outages: moves.leader.outages.list(),
             lost_identities: moves.leader.outages.lost_identities.list(),
+            retired_devices: moves.leader.outages.lost_identities.retired_devices().unwrap_or_default(),
             refusing_hubs: moves.leader.outages.refusing_hubs(),
             failing_scopes: moves.leader.outages.failing_scopes(),
         }

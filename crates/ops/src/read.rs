@@ -55,3 +55,8 @@ pub async fn fleet_observations(
     }
     caller.call(v1::GetObservationsRequest::default()).await.unwrap_or_default()
 }
+
+/// Like [`fleet_observations`], for a caller that has not read the status.
+pub async fn observe_fleet(caller: &impl Caller) -> v1::GetObservationsResponse {
+    fleet_observations(caller, &caller.call(v1::StatusRequest {}).await.unwrap_or_default()).await
+}

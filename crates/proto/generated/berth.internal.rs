@@ -1366,6 +1366,9 @@ pub struct HelloResponse {
     /// True once the node has begun a graceful stop.
     #[prost(bool, tag = "32")]
     pub stopping: bool,
+    /// The retired devices of the hubs and stamps that are nearly full. Only the leader reports them.
+    #[prost(message, repeated, tag = "33")]
+    pub retired_devices: ::prost::alloc::vec::Vec<super::v1::RetiredDevices>,
 }
 /// Request for `Join`.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

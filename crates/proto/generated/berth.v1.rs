@@ -13772,6 +13772,29 @@ pub struct GetObservationsResponse {
     /// Number of the mappings in that sweep's `repaired` that got another hub.
     #[prost(uint64, tag = "16")]
     pub sweep_hubs_changed: u64,
+    /// The hubs that have retired devices, as of at most a minute ago.
+    #[prost(message, repeated, tag = "17")]
+    pub retired_devices: ::prost::alloc::vec::Vec<RetiredDevices>,
+    /// True if `retired_devices` is complete. False for a migration, and in a leader's first seconds.
+    #[prost(bool, tag = "18")]
+    pub retired_devices_counted: bool,
+}
+/// The retired devices of one hub. The hub has no identity for them, but they count against its capacity.
+#[non_exhaustive]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RetiredDevices {
+    /// Host name of the hub.
+    #[prost(string, tag = "1")]
+    pub hub: ::prost::alloc::string::String,
+    /// Stamp of the hub.
+    #[prost(string, tag = "2")]
+    pub stamp: ::prost::alloc::string::String,
+    /// Number of retired devices.
+    #[prost(uint64, tag = "3")]
+    pub devices: u64,
+    /// True if the hub has lost most of its identities, or the leader could not rule that out. Its devices may then be in use.
+    #[prost(bool, tag = "4")]
+    pub may_be_emptied: bool,
 }
 /// The progress of a migration at one time.
 #[non_exhaustive]

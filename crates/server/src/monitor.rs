@@ -9,6 +9,7 @@ pub(crate) mod conditions;
 mod devices;
 pub(crate) mod disk;
 mod fleet;
+mod full_places;
 mod journal;
 mod limits;
 mod peers;
@@ -115,7 +116,10 @@ impl Monitor {
         let mut own = Vec::from_iter(commits.check(&status, self.raft.lacks_quorum()));
         own.extend(self.panicked());
         if let Some(migrator) = self.migrator.get() {
-            own.extend(devices::leader_conditions(migrator.problems(), self.directory.newest().topology()));
+            let (mut problems, snapshot) = (migrator.problems(), self.directory.newest());
+            let retired = std::mem::take(&mut problems.retired_devices);
+            *self.raft.links().retired_devices.lock() = full_places::keep_relevant(retired, &snapshot);
+            own.extend(devices::leader_conditions(problems, snapshot.topology()));
         }
         let of_peers = self.peers.conditions(status.leader);
         let is_stalled = own.iter().chain(&of_peers).any(|found| found.kind == ConditionKind::CommitsStalled);
@@ -207,7 +211,9 @@ impl Monitor {
         found.extend(
             nodes.iter().filter_map(|node| conditions::clock_skew(node, &self.directory.node().name)),
         );
-        found.extend(conditions::full_places(&places));
+        let mut retired = self.raft.links().retired_devices.lock().clone();
+        retired.extend(self.peers.retired_devices(status.leader));
+        found.extend(full_places::conditions(&places, if has_quorum { &retired } else { &[] }));
         found.extend(limits.iter().filter_map(limits::condition));
         found.extend(snapshot.migrations().open().filter_map(conditions::paused));
         found.extend(devices::migration_conditions(&snapshot, self.directory.now()));

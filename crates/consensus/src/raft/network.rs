@@ -29,7 +29,7 @@ pub(super) use self::barrier_stream::BarrierStreams;
 pub use self::client::{PeerClient, PeerNetwork};
 pub use self::hello::probe_peer;
 use self::reversions::LogReversions;
-use super::dial::{Dial, lazy_channel};
+use super::dial::{Dial, QuietDial, lazy_channel};
 use super::discovery::AddressBook;
 use super::disk_space::SharedDiskSpace;
 use super::divergence::DivergenceDetector;
@@ -74,6 +74,8 @@ pub struct PeerLinks {
     pub security: Mutex<Option<berth_proto::v1::NodeSecurity>>,
     /// The conditions that only this node knows. The monitor updates them, and `Hello` reports them.
     pub conditions: Mutex<Vec<berth_proto::v1::Condition>>,
+    /// The retired devices of full places, if this node leads. The monitor updates them, and `Hello` reports them.
+    pub retired_devices: Mutex<Vec<berth_proto::v1::RetiredDevices>>,
     /// The ID of the leader if its entries do not commit. The monitor updates it.
     pub stalled_leader: Mutex<Option<u64>>,
     /// True while the client runtime makes no progress. The watchdog updates it.
@@ -130,6 +132,8 @@ enum Lane {
     Snapshots,
     /// Client calls forwarded to the leader.
     Forwards,
+    /// Calls to an address that the cluster had before its restore. Their failures are expected, and log no warning.
+    FormerPeers,
 }
 
 impl PeerLinks {
@@ -158,6 +162,7 @@ impl PeerLinks {
             security: Mutex::default(),
             stalled_leader: Mutex::default(),
             conditions: Mutex::default(),
+            retired_devices: Mutex::default(),
             has_blocked_clients: AtomicBool::new(false),
             has_hung_sync: AtomicBool::new(false),
             is_stopping: AtomicBool::new(false),
@@ -317,8 +322,11 @@ impl PeerLinks {
                     // Outdated addresses eventually fill the cache. Channels in use are recreated on demand.
                     channels.clear();
                 }
-                let _context = (lane == Lane::Control).then(|| self.runtime.enter());
-                let channel = lazy_channel(&self.dial, addr)?;
+                let _context =
+                    matches!(lane, Lane::Control | Lane::FormerPeers).then(|| self.runtime.enter());
+                let dial = Arc::clone(&self.dial);
+                let dial = if lane == Lane::FormerPeers { Arc::new(QuietDial(dial)) } else { dial };
+                let channel = lazy_channel(&dial, addr)?;
                 channels.insert(key, channel.clone());
                 channel
             }

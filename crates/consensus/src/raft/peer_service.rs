@@ -256,6 +256,7 @@ impl PeerService for PeerPort {
             clock_ms: self.clock.now_ms(),
             security: self.links.security.lock().clone(),
             conditions: self.links.conditions.lock().clone(),
+            retired_devices: self.links.retired_devices.lock().clone(),
             applied: detector.applied().as_ref().map(wire::position),
             sample: detector.sample_for(caller.applied_index),
             branch: caller.applied_index.and_then(|index| self.links.view().branch_up_to(index)),

@@ -1,12 +1,14 @@
-//! Finds the active hubs that have lost most of their identities, as when a hub is deleted and created again.
+//! Counts the retired devices of each hub, and finds the active hubs that have lost most of their identities.
 //!
-//! Their devices are retired, although DPS still assigns them there. A device that is in its box, or that an operator
+//! A hub loses them when it is deleted and created again. Its devices are retired, although DPS still assigns them there. A device that is in its box, or that an operator
 //! has scrapped, has no such record. The directory does not store the difference, so the leader reads a sample.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
-use berth_core::{DeviceId, HubName, HubNo, Mapping};
+use berth_core::{DeviceId, HubName, HubNo, Mapping, Revision};
+use berth_proto::v1;
 use berth_store::machine::Snapshot;
 use parking_lot::Mutex;
 
@@ -19,15 +21,28 @@ use crate::term::epoch_cache::EpochCache;
 /// A hub needs this many lost devices, and they must be more than half of its devices.
 const LOST_MIN: u64 = 5;
 const SAMPLE_MAX: usize = 100;
+/// Without a sweep, a directory that changes is scanned at most this often.
+const SCAN_INTERVAL: Duration = Duration::from_secs(25);
 
 pub struct LostIdentities {
     term: Arc<Term>,
-    /// The estimated number of lost devices at each emptied hub.
+    /// The number of retired devices at each hub that has any. `None` before the first scan.
+    retired: Mutex<Option<BTreeMap<HubNo, u64>>>,
+    /// The estimated number of lost devices at each hub whose retired devices have been sampled.
     lost: Mutex<BTreeMap<HubNo, u64>>,
     /// Whether DPS assigns each sampled device to its mapped hub.
     records: Mutex<EpochCache<DeviceId, bool>>,
-    /// The end of the last sweep and the leader's retirements, at the last complete check.
-    checked: Mutex<Option<(Option<u64>, u64)>>,
+    checked: Mutex<Option<Checked>>,
+}
+
+/// The state at the last complete check.
+#[derive(Clone, Copy)]
+struct Checked {
+    /// The monotonic time.
+    at: Duration,
+    revision: Revision,
+    /// The end of the last sweep.
+    swept_ms: Option<u64>,
 }
 
 /// The retired devices of one hub.
@@ -40,7 +55,13 @@ struct Retired {
 
 impl LostIdentities {
     pub(crate) fn new(term: Arc<Term>) -> Self {
-        Self { term, lost: Mutex::default(), records: Mutex::default(), checked: Mutex::default() }
+        Self {
+            term,
+            retired: Mutex::default(),
+            lost: Mutex::default(),
+            records: Mutex::default(),
+            checked: Mutex::default(),
+        }
     }
 
     /// Returns each emptied hub, with the number of its lost devices.
@@ -49,42 +70,56 @@ impl LostIdentities {
         self.lost
             .lock()
             .iter()
+            .filter(|(no, lost)| is_emptied(&snapshot, **no, **lost))
             .filter_map(|(no, lost)| Some((snapshot.topology().hub(*no)?.name.clone(), *lost)))
             .collect()
     }
 
-    /// Scans the directory after a sweep or a retirement, and while a hub is emptied.
+    /// Returns the hubs that have retired devices, or `None` before the first scan.
+    pub fn retired_devices(&self) -> Option<Vec<v1::RetiredDevices>> {
+        let (snapshot, lost) = (self.term.directory.newest(), self.lost.lock().clone());
+        let retired = self.retired.lock().clone()?;
+        let messages = retired.into_iter().filter_map(|(no, count)| {
+            let hub = snapshot.topology().hub(no)?;
+            let mut message = v1::RetiredDevices::default();
+            message.hub = hub.name.to_string();
+            message.stamp = snapshot.topology().stamp(hub.stamp)?.name.to_string();
+            message.devices = count.min(snapshot.hub_seats(no).devices);
+            // Until DPS has answered for the sample, each retired device may be a lost one.
+            message.may_be_emptied = is_emptied(&snapshot, no, lost.get(&no).copied().unwrap_or(count));
+            Some(message)
+        });
+        Some(messages.collect())
+    }
+
+    /// Scans the directory after a sweep, and some time after any other change.
     pub(crate) async fn check(&self) -> QueryResult<()> {
         let swept_ms = self.term.sweep_results.lock().ended_ms;
-        let retirements = self.term.sweep_results.lock().retirements;
+        let (snapshot, at) = (self.term.directory.newest(), self.term.clock.monotonic());
         let checked = *self.checked.lock();
-        let snapshot = self.term.directory.newest();
-        if !snapshot.topology().has_dps()
-            || (checked == Some((swept_ms, retirements)) && self.lost.lock().is_empty())
-        {
-            return Ok(());
-        }
-        if checked.is_some_and(|(earlier_ms, _)| earlier_ms != swept_ms) {
+        match checked {
             // An operator may have deleted the records since.
-            self.records.lock().retain(|_, is_assigned| !is_assigned);
+            Some(last) if last.swept_ms != swept_ms => {
+                self.records.lock().retain(|_, is_assigned| !is_assigned)
+            }
+            Some(last) if last.revision == snapshot.revision() || at < last.at + SCAN_INTERVAL => {
+                return Ok(());
+            }
+            _ => {}
         }
         *self.checked.lock() = None;
-        let mut emptied = BTreeMap::new();
-        for (no, retired) in fold_devices(&snapshot, BTreeMap::new(), add_retired).await? {
-            if !is_emptied(&snapshot, no, retired.count) {
-                continue;
-            }
+        let hubs = fold_devices(&snapshot, BTreeMap::new(), add_retired).await?;
+        *self.retired.lock() = Some(hubs.iter().map(|(no, retired)| (*no, retired.count)).collect());
+        let mut lost = BTreeMap::new();
+        for (no, retired) in hubs.iter().filter(|(no, retired)| is_emptied(&snapshot, **no, retired.count)) {
             let mut assigned = 0;
             for (device, mapping) in &retired.sample {
                 assigned += u64::from(self.is_assigned(&snapshot, device, mapping).await?);
             }
-            let lost = retired.count * assigned / retired.sample.len() as u64;
-            if is_emptied(&snapshot, no, lost) {
-                emptied.insert(no, lost);
-            }
+            lost.insert(*no, retired.count * assigned / retired.sample.len() as u64);
         }
-        *self.lost.lock() = emptied;
-        *self.checked.lock() = Some((swept_ms, retirements));
+        *self.lost.lock() = lost;
+        *self.checked.lock() = Some(Checked { at, revision: snapshot.revision(), swept_ms });
         Ok(())
     }
 

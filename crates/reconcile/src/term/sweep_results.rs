@@ -23,8 +23,6 @@ pub struct SweepResults {
     pub(crate) baselines: BTreeMap<HubNo, i64>,
     /// The length of each scope's last listing.
     pub(crate) scope_rows: BTreeMap<ScopeNo, u64>,
-    /// The number of devices that this leader has retired.
-    pub(crate) retirements: u64,
     /// The hash of each verified leftover's row and mapping, with its drift.
     leftovers: HashMap<u64, Option<DriftClass>>,
 }

@@ -322,10 +322,7 @@ impl Verifier {
                 let (absence, ttl_ms) = match theirs.status {
                     None | Some(Status::Assigned) => (None, CONFIRMED_TTL_MS),
                     Some(Status::Enrolling) => (Some(NoHubReason::Enrolling), ASSIGNING_TTL_MS),
-                    Some(Status::Unassigned) => {
-                        self.term.sweep_results.lock().retirements += 1;
-                        (Some(NoHubReason::Unassigned), ASSIGNING_TTL_MS)
-                    }
+                    Some(Status::Unassigned) => (Some(NoHubReason::Unassigned), ASSIGNING_TTL_MS),
                     Some(Status::Disabled) => (Some(NoHubReason::Disabled), NEGATIVE_TTL_MS),
                     Some(Status::Failed) => (Some(NoHubReason::Failed), NEGATIVE_TTL_MS),
                 };

@@ -35,6 +35,9 @@ impl Api {
         let leader = self.leader()?;
         let mut response = v1::GetObservationsResponse::default();
         let findings = if name.is_empty() {
+            let retired = leader.outages.lost_identities.retired_devices();
+            response.retired_devices_counted = retired.is_some();
+            response.retired_devices = retired.unwrap_or_default();
             let gaps = sweep_gaps(&leader.term, fresh.snapshot.topology());
             [gaps, self.migrator.group_warnings().await, other_scopes(&leader.term, &fresh.snapshot)].concat()
         } else {

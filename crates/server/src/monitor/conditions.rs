@@ -8,15 +8,13 @@ use berth_io::shell;
 use berth_proto::error::NEEDED_WITHOUT_FILES;
 use berth_proto::internal::ChangeLog;
 use berth_proto::kinds::ConditionKind;
-use berth_proto::v1::{Condition, PlaceFill};
+use berth_proto::v1::Condition;
 use berth_store::machine::AzureHold;
 
 use crate::metrics::NodeHealth;
 
 const CLOCK_OFFSET_MAX_MS: u64 = 2_000;
-const FILL_PERCENT_MAX: u64 = 90;
-/// Maximum number of `PLACE_FULL` conditions for hubs, and for stamps.
-const FULL_PLACES_MAX: usize = 20;
+pub(super) const FILL_PERCENT_MAX: u64 = 90;
 
 pub(crate) fn warning(kind: ConditionKind, subject: &str, problem: String, fix: &str) -> Condition {
     Condition {
@@ -141,28 +139,6 @@ pub(super) fn clock_skew(node: &NodeHealth, local_name: &str) -> Option<Conditio
         problem,
         "check the time synchronization (NTP) of both machines",
     ))
-}
-
-pub(super) fn full_places(places: &[PlaceFill]) -> impl Iterator<Item = Condition> {
-    let kinds = places.chunk_by(|a, b| a.kind == b.kind);
-    kinds.flat_map(|places| places.iter().take(FULL_PLACES_MAX)).filter_map(|place| {
-        let PlaceFill { kind, name, devices, reserved, capacity } = place;
-        let capacity = (*capacity)?;
-        ((devices + reserved) * 100 > capacity.saturating_mul(FILL_PERCENT_MAX)).then(|| {
-            let problem = format!(
-                "{kind} {name} has {} and {}; its capacity is {}",
-                counted(*devices, "device"),
-                counted(*reserved, "reservation"),
-                counted(capacity, "device")
-            );
-            let source = shell::option("--from", &format!("{kind}:{name}"));
-            let fix = format!(
-                "move devices with `berth migrate create {source} --percent 20 --to TARGET`, or raise its \
-                 hard capacity if Azure's limits allow"
-            );
-            warning(ConditionKind::PlaceFull, name, problem, &fix)
-        })
-    })
 }
 
 pub(super) fn paused(migration: &Migration) -> Option<Condition> {

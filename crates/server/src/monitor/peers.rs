@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use berth_consensus::raft::{Clock, MemberStatus, NodeStatus, RaftNode};
 use berth_proto::kinds::ConditionKind;
-use berth_proto::v1::{Condition, NodeSecurity};
+use berth_proto::v1::{Condition, NodeSecurity, RetiredDevices};
 use futures_util::future::join_all;
 use parking_lot::Mutex;
 use tokio::time::Instant;
@@ -32,6 +32,7 @@ struct Contact {
     space: Option<(u64, u64)>,
     security: Option<NodeSecurity>,
     conditions: Vec<Condition>,
+    retired_devices: Vec<RetiredDevices>,
 }
 
 impl Peers {
@@ -50,6 +51,7 @@ impl Peers {
                 space: None,
                 security: None,
                 conditions: Vec::new(),
+                retired_devices: Vec::new(),
             };
             let last = self.0.lock().get(&member.id).unwrap_or(&new).clone();
             let contact = match hello {
@@ -59,6 +61,7 @@ impl Peers {
                     space: (hello.needed_bytes > 0).then_some((hello.free_bytes, hello.needed_bytes)),
                     security: hello.security,
                     conditions: hello.conditions,
+                    retired_devices: hello.retired_devices,
                     isolated: if hello.isolated { last.isolated.saturating_add(1) } else { 0 },
                     is_forked: hello.forked,
                     is_stalled: hello.stalled,
@@ -86,6 +89,11 @@ impl Peers {
             found.extend(contact.conditions.iter().filter(applies).cloned());
         }
         found
+    }
+
+    /// Returns the leader's counts, if that is a peer.
+    pub(super) fn retired_devices(&self, leader: Option<u64>) -> Vec<RetiredDevices> {
+        leader.and_then(|id| Some(self.0.lock().get(&id)?.retired_devices.clone())).unwrap_or_default()
     }
 
     pub(super) fn health(

@@ -102,7 +102,8 @@ async fn list_routes(call: Call, query: StampQuery, _: Empty) -> Result<Page<Vec
 async fn capacity(call: Call, query: StampQuery, _: Empty) -> Result<Page<CapacityReport>, Problem> {
     let StampQuery { stamp, page_size, page_token, consistency: Consistency(consistency) } = query;
     let page = call.rpc.call(v1::GetCapacityRequest { stamp, consistency, page_size, page_token }).await?;
-    Ok(Page(CapacityReport::new(&page), page.next_page_token))
+    let observed = read::observe_fleet(&call.rpc.clone().with_timeout(LEADER_TIMEOUT_MS)).await;
+    Ok(Page(CapacityReport::new(&page, &observed), page.next_page_token))
 }
 
 async fn set_state(

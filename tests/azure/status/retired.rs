@@ -1,0 +1,79 @@
+//! Retired devices fill a hub, and the printed command frees their seats.
+
+use berth_tests::process::eventually;
+
+use crate::bed::helpers::{A, printed_commands, units};
+use crate::bed::{AzureBed, DPS};
+use crate::status::reachability::await_conditions;
+
+/// Returns a full hub of ten devices, of which six have lost their identities.
+async fn full_hub(deletes_records: bool) -> AzureBed {
+    let bed = AzureBed::with_individuals(10).await;
+    bed.berth(&format!("hub update {A} --hard 10")).await;
+    bed.delete_identities(&units(6), A).await;
+    for id in units(if deletes_records { 6 } else { 0 }) {
+        bed.delete_record(&id).await;
+    }
+    bed.finish_sweep().await;
+    bed
+}
+
+/// Waits until `PLACE_FULL` has the count, and returns its fix.
+async fn fix(bed: &AzureBed) -> String {
+    bed.pass_minutes(1, 5).await;
+    let found = eventually(|| async {
+        let status = bed.json("status").await;
+        let full = status["conditions"].as_array()?.iter().find(|found| found["kind"] == "PLACE_FULL")?;
+        full["problem"]
+            .as_str()?
+            .contains("6 retired devices")
+            .then(|| full["fix"].as_str())?
+            .map(str::to_owned)
+    });
+    found.await.expect("no count")
+}
+
+#[tokio::test]
+async fn full_hub_names_its_retired_devices_and_their_removal() {
+    let bed = full_hub(true).await;
+    let fix = fix(&bed).await;
+    let command = printed_commands(&fix)[0];
+    assert_eq!(command, format!("device remove --hub {A} --retired-for 90d --dry-run"));
+    assert!(bed.berth(command).await.contains("No devices match"));
+    let capacity = bed.json("capacity").await;
+    assert_eq!([&capacity["stamps"][0]["retired"], &capacity["hubs"][1]["retired"]], [6, 0]);
+
+    bed.berth("device remove unit-000000").await;
+    bed.pass_minutes(1, 5).await;
+    assert_eq!(bed.json("capacity").await["hubs"][0]["retired"], 5);
+    bed.stop().await;
+}
+
+#[tokio::test]
+async fn emptied_hub_gets_no_advice_to_remove_devices() {
+    let bed = full_hub(false).await;
+    assert!(!fix(&bed).await.contains("remove"));
+    await_conditions(&bed, "HUB_EMPTIED", &[A]).await;
+    bed.stop().await;
+}
+
+#[tokio::test]
+async fn hub_that_may_be_emptied_gets_no_such_advice_while_dps_is_down() {
+    let bed = full_hub(false).await;
+    bed.set_outage(DPS, true).await;
+    let bed = bed.restart().await;
+    assert!(!fix(&bed).await.contains("remove"));
+    bed.stop().await;
+}
+
+#[tokio::test]
+async fn cluster_without_batch_removals_removes_each_device() {
+    let bed = AzureBed::realistic().await.recreate_at_level(4).await;
+    bed.assign("unit-", A, 5).await;
+    assert_eq!(
+        bed.berth(&format!("device remove --hub {A} --yes")).await.lines().last(),
+        Some("Removed 5 of 5 devices.")
+    );
+    assert_eq!(bed.json("status").await["devices"], 0);
+    bed.stop().await;
+}
