@@ -356,6 +356,24 @@ tests:
         exp_samples:
           - { labels: '{alertname="BerthHistoryShort", cluster="bad"}', value: 1 }
 
+  - name: a client certificate that is overdue or has expired, but no short-lived one
+    interval: 1m
+    input_series:
+      - { series: 'berth_certificate_expiry_seconds{cluster="overdue", of="client"}', values: 2505600x1 }
+      - { series: 'berth_certificate_warning_seconds{cluster="overdue", of="client"}', values: 2592000x1 }
+      - { series: 'berth_certificate_expiry_seconds{cluster="week", of="client"}', values: 500000x1 }
+      - { series: 'berth_certificate_warning_seconds{cluster="week", of="client"}', values: 0x1 }
+      - { series: 'berth_certificate_expiry_seconds{cluster="hour", of="client"}', values: 600x1 }
+      - { series: 'berth_certificate_warning_seconds{cluster="hour", of="client"}', values: 0x1 }
+      - { series: 'berth_certificate_expiry_seconds{cluster="expired", of="client"}', values: -5x1 }
+      - { series: 'berth_certificate_warning_seconds{cluster="expired", of="client"}', values: 0x1 }
+    promql_expr_test:
+      - expr: count by (alertname, cluster) (last_over_time(ALERTS{alertstate="firing"}[1m]))
+        eval_time: 1m
+        exp_samples:
+          - { labels: '{alertname="BerthCertificateExpires", cluster="overdue"}', value: 1 }
+          - { labels: '{alertname="BerthCertificateExpires", cluster="expired"}', value: 1 }
+
   - name: 29 days or expired, but not 31 days
     interval: 1m
     input_series:

@@ -312,15 +312,20 @@ groups:
           summary: "The history of {{ $labels.cluster }} is full and covers less than `store.history_warn_hours`."
           description: "Older changes cannot be undone. Check the audit log for unexpected writes, or raise `store.history_mib`."
 
+      # A gateway or an agent also exports when its client certificate is overdue. A short-lived one never is.
       - alert: BerthCertificateExpires
-        expr: berth_certificate_expiry_seconds < 30 * 86400 >= 3 * 86400
+        expr: |
+          berth_certificate_expiry_seconds < 30 * 86400 >= 3 * 86400
+          unless berth_certificate_expiry_seconds >= berth_certificate_warning_seconds
         labels: { severity: warning }
         annotations:
           summary: "The certificate of {{ $labels.instance }} expires within 30 days."
           description: "Replace the certificate and key files. Berth reloads them within a minute."
 
       - alert: BerthCertificateExpires
-        expr: berth_certificate_expiry_seconds < 3 * 86400
+        expr: |
+          berth_certificate_expiry_seconds < 3 * 86400
+          unless berth_certificate_expiry_seconds >= berth_certificate_warning_seconds
         labels: { severity: critical }
         annotations:
           summary: "The certificate of {{ $labels.instance }} has expired or expires within three days."

@@ -16,3 +16,8 @@ scrape_configs:
     static_configs:
       - targets: ["gateway.example.net:7444"]
         labels: { cluster: production }
+  # An agent listens only on loopback, so a Prometheus on the app's host must scrape it.
+  - job_name: berth-agent
+    static_configs:
+      - targets: ["127.0.0.1:7450"]
+        labels: { cluster: production }

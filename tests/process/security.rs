@@ -3,6 +3,7 @@
 mod audit;
 mod certs;
 mod credentials;
+mod expiry;
 mod output;
 mod roles;
 pub mod secure_clients;

@@ -22,6 +22,7 @@ use berth_client::Resolver;
 use berth_edge::accept_loop;
 use berth_edge::failure_log::LineLimit;
 use berth_frontend::buffers::{Buffers, with_small_reads};
+use berth_frontend::certificates::{self, CertificateCollector};
 use berth_frontend::resolution::{self, ResolverCollector};
 use berth_host::net::{TcpListener, TcpStream};
 use futures_util::FutureExt;
@@ -89,6 +90,7 @@ pub fn serve(listener: TcpListener, resolver: Resolver, stop: BoxFuture<'_, ()>)
         tokio::select! {
             _ = accept_loop::run(listener, stop, &mut admit) => {}
             () = become_ready => {}
+            () = certificates::watch_client(agent.resolver.client()) => {}
         }
         resolution::save_cache(&agent.resolver).await;
     })
@@ -101,6 +103,12 @@ fn registry(resolver: Option<Resolver>) -> Registry {
         "Build information",
         Info::new([("version", env!("CARGO_PKG_VERSION"))]),
     );
+    let client = resolver.as_ref().and_then(|resolver| resolver.client().tls().cloned());
+    registry.register_collector(Box::new(CertificateCollector {
+        gateway: None,
+        client,
+        is_example: resolver.is_none(),
+    }));
     registry.register_collector(Box::new(ResolverCollector::new("agent", resolver)));
     registry
 }

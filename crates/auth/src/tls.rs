@@ -170,7 +170,7 @@ impl Tls {
     }
 
     /// Applies changed files. If they are invalid, the previous configuration stays in use.
-    async fn reload(&self) {
+    pub async fn reload(&self) {
         let state = Arc::clone(&self.0);
         let result =
             self.0.reloads.run("", move || state.apply_changes().map_err(|error| error.to_string())).await;

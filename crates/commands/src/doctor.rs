@@ -3,6 +3,7 @@
 use std::io;
 use std::time::Duration;
 
+use berth_auth::tls::{Tls, Validity};
 use berth_client::v1::{Check, CheckStatus};
 use berth_client::{Client, v1};
 use berth_proto::convert::duration_message;
@@ -45,6 +46,7 @@ pub async fn run(common: &GlobalArgs, args: DoctorArgs, screen: &mut Screen) -> 
         Err(error) if error.is_access_denied() => return Err(error.into()),
         Err(error) => vec![incomplete("cluster", &error, "start `berth server`, or correct --endpoints")],
     };
+    checks.extend(client.tls().and_then(Tls::validity).and_then(certificate_check));
     checks.sort_by_key(|check| check.status);
     let count = |status| checks.iter().filter(|check| check.status() == status).count();
     let (problems, unfinished) = (count(CheckStatus::Problem), count(CheckStatus::Incomplete));
@@ -87,6 +89,18 @@ fn cluster_checks(status: &v1::StatusResponse) -> Vec<Check> {
         ..Check::default()
     });
     checks.collect()
+}
+
+/// The nodes watch only their own certificates.
+fn certificate_check(validity: Validity) -> Option<Check> {
+    Some(Check {
+        status: CheckStatus::Warning.into(),
+        kind: ConditionKind::CertificateExpiring.to_string(),
+        subject: "this client".to_owned(),
+        message: validity.client_problem(validity.seconds_left())?,
+        fix: Validity::CLIENT_FIX.to_owned(),
+        ..Check::default()
+    })
 }
 
 async fn azure_checks(

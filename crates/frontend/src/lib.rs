@@ -2,4 +2,5 @@
 #![deny(clippy::disallowed_methods)]
 
 pub mod buffers;
+pub mod certificates;
 pub mod resolution;

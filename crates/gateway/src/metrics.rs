@@ -1,11 +1,11 @@
 //! Gateway metrics, served as OpenMetrics text at `/metrics`. No label carries a device ID.
 
 use std::fmt;
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use berth_auth::tls::{Tls, Validity};
 use berth_client::Resolver;
+use berth_frontend::certificates::CertificateCollector;
 use berth_frontend::resolution::ResolverCollector;
 use http::StatusCode;
 use parking_lot::Mutex;
@@ -15,7 +15,7 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::metrics::info::Info;
-use prometheus_client::registry::{Registry, Unit};
+use prometheus_client::registry::Registry;
 use tokio::sync::OwnedSemaphorePermit;
 
 use crate::fault::{Fault, HUB_WARNINGS};
@@ -33,8 +33,6 @@ pub(crate) struct Metrics {
     registry: Mutex<Registry>,
     pub(crate) calls: CallMetrics,
     pub(crate) messages: MessageMetrics,
-    certificate: OnceLock<Tls>,
-    expiry: Family<Labels<1>, Gauge>,
 }
 
 berth_io::metrics_struct! {
@@ -78,9 +76,6 @@ impl Metrics {
         let mut registry = Registry::default();
         let root = registry.sub_registry_with_prefix("berth");
         root.register("build", "Build information", Info::new([("version", env!("CARGO_PKG_VERSION"))]));
-        let expiry = Family::default();
-        let help = "Time until the TLS certificate expires; negative after that";
-        root.register_with_unit("certificate_expiry", help, Unit::Seconds, Family::clone(&expiry));
         let gateway = root.sub_registry_with_prefix("gateway");
         let calls = CallMetrics::register(gateway);
         // A series must exist before its first failure, or `rate` misses that one.
@@ -88,13 +83,7 @@ impl Metrics {
             calls.failures.get_or_create(&[("cause", fault.label())]).inc_by(0);
         }
         let messages = MessageMetrics::register(gateway);
-        Arc::new(Self {
-            registry: Mutex::new(registry),
-            calls,
-            messages,
-            certificate: OnceLock::new(),
-            expiry,
-        })
+        Arc::new(Self { registry: Mutex::new(registry), calls, messages })
     }
 
     /// Creates metrics with a sample in every family, for the reference page. The encoder omits empty families.
@@ -104,7 +93,7 @@ impl Metrics {
         metrics.record_hub_request(Operation::GetTwin, "example");
         metrics.record_followed(Operation::GetTwin);
         metrics.record_shed("example");
-        metrics.expiry.get_or_create(&[("of", "example")]).set(0);
+        metrics.register_certificates(CertificateCollector { is_example: true, ..Default::default() });
         metrics.record_key_refresh(true);
         metrics.registry.lock().register_collector(Box::new(ResolverCollector::new("gateway", None)));
         metrics
@@ -156,9 +145,8 @@ impl Metrics {
         self.registry.lock().register_collector(Box::new(ResolverCollector::new("gateway", Some(resolver))));
     }
 
-    /// Exports the expiry of the certificate and of its renewals.
-    pub(crate) fn register_certificate(&self, certificate: &Tls) {
-        self.certificate.get_or_init(|| certificate.clone());
+    pub(crate) fn register_certificates(&self, certificates: CertificateCollector) {
+        self.registry.lock().register_collector(Box::new(certificates));
     }
 
     /// Counts a call rejected at a concurrency limit.
@@ -173,9 +161,6 @@ impl Metrics {
 
     /// Encodes all metrics as OpenMetrics text.
     pub(crate) fn text(&self) -> Result<String, fmt::Error> {
-        if let Some(seconds) = self.certificate.get().and_then(Tls::validity).map(Validity::seconds_left) {
-            self.expiry.get_or_create(&[("of", "gateway")]).set(seconds);
-        }
         let mut text = String::new();
         encode(&mut text, &self.registry.lock())?;
         Ok(text)

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use berth_auth::tls::Tls;
 use berth_client::{Client, Options, Resolver, ResolverOptions, Source};
+use berth_frontend::certificates::{self, CertificateCollector};
 use berth_frontend::resolution;
 use berth_host::net::TcpListener;
 use futures_util::future::{BoxFuture, OptionFuture};
@@ -55,7 +56,7 @@ pub struct Gateway {
     messages: MessageService,
     calls: AbortOnDrop,
     probes: AbortOnDrop,
-    _background: [AbortOnDrop; 5],
+    _background: [AbortOnDrop; 6],
 }
 
 /// A task that is aborted when dropped.
@@ -96,9 +97,6 @@ impl Loaded {
         let certificate =
             config.tls.as_ref().map(|tls| Tls::server(&tls.certificate_file, &tls.key_file)).transpose()?;
         let metrics = Metrics::new();
-        if let Some(certificate) = &certificate {
-            metrics.register_certificate(certificate);
-        }
         let entra = config
             .entra
             .as_ref()
@@ -143,6 +141,8 @@ impl Gateway {
         berth_edge::open_files::raise_limit();
         let Loaded { certificate, metrics, entra, policies, hubs, client, options } =
             Loaded::new(&config).await?;
+        let (gateway, own) = (certificate.clone(), client.tls().cloned());
+        metrics.register_certificates(CertificateCollector { gateway, client: own, is_example: false });
         let resolver = Resolver::new(client, options)?.with_stored_statuses();
         let strict_resolver = resolver.with_last_resort(Source::Linearizable);
         metrics.register_resolver(resolver.clone());
@@ -205,6 +205,7 @@ impl Gateway {
         });
         let _background = [
             AbortOnDrop::spawn(become_ready(resolver.clone(), readiness.clone())),
+            AbortOnDrop::spawn(certificates::watch_client(resolver.client())),
             renewal,
             keys,
             reloads,

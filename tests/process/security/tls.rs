@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, SystemTime};
 
-use berth_auth::tls::{CA_FILE, DEFAULT_NODE_NAME, Tls, fetch_chain, read_certificates};
+use berth_auth::tls::{CA_FILE, DEFAULT_NODE_NAME, fetch_chain, read_certificates};
 use berth_client::{Client, Credentials, Options, v1};
 use berth_proto::v1::cluster_service_client::ClusterServiceClient;
 use berth_tests::load::{Caller, Load};
@@ -102,7 +102,6 @@ async fn wildcard_address_starts_with_tls_and_explains_refusals() {
     assert_contains(&stranger.fail(&lookup), "server certificate is not signed by a trusted authority");
     std::fs::copy(cluster.certs().node().join(CA_FILE), foreign.join(CA_FILE)).unwrap();
     assert_contains(&stranger.fail(&lookup), "client certificate is not signed by a trusted authority");
-    assert_expiry_refuses_new_calls(&cluster, &foreign).await;
     cluster.kill(0);
 
     let environment = [("BERTH_LISTEN", "0.0.0.0:0"), ("BERTH_ADVERTISE", "127.0.0.1:1")];
@@ -111,38 +110,6 @@ async fn wildcard_address_starts_with_tls_and_explains_refusals() {
     let port = logged_address(&cluster, "clients").await.port();
     let whoami = cluster.cli_as(0, "node").ok(&format!("whoami --endpoints 127.0.0.1:{port}"));
     assert_contains(&whoami, "admin");
-}
-
-/// Writes a short-lived certificate to `folder`, connects, and calls after the expiry. Sends raw HTTP/2 frames, because
-/// a gRPC client would obey GOAWAY and reconnect.
-async fn assert_expiry_refuses_new_calls(cluster: &Cluster, folder: &Path) {
-    let mut params = rcgen::CertificateParams::default();
-    params.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
-    let authority = rcgen::CertifiedIssuer::self_signed(params, rcgen::KeyPair::generate().unwrap()).unwrap();
-    let trusted = cluster.certs().node().join(CA_FILE);
-    let roots = std::fs::read_to_string(&trusted).unwrap();
-    std::fs::write(&trusted, format!("{roots}\n{}", authority.pem())).unwrap();
-    eventually(|| async { cluster.log(0).contains("loaded new TLS files").then_some(()) }).await.unwrap();
-
-    let key = rcgen::KeyPair::generate().unwrap();
-    let mut params = rcgen::CertificateParams::new(["client.test".to_owned()]).unwrap();
-    params.not_after = (SystemTime::now() + Duration::from_secs(1)).into();
-    std::fs::write(folder.join("tls.crt"), params.signed_by(&key, &authority).unwrap().pem()).unwrap();
-    std::fs::write(folder.join("tls.key"), key.serialize_pem()).unwrap();
-    let tls = Tls::client(Some(folder), DEFAULT_NODE_NAME).unwrap();
-    let tcp = TcpStream::connect(cluster.nodes()[0].client).await.unwrap();
-    let mut stream = tls.connect(DEFAULT_NODE_NAME, tcp).await.unwrap();
-    // The preface and an empty SETTINGS frame.
-    stream.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0").await.unwrap();
-    eventually(|| async { tls.validity().filter(|validity| validity.seconds_left() < 0) }).await.unwrap();
-    // A HEADERS frame for stream 1: POST, https and the path.
-    stream
-        .write_all(b"\0\0\x22\x01\x05\0\0\0\x01\x83\x87\x04\x1e/berth.v1.DeviceService/Remove")
-        .await
-        .unwrap();
-    stream.flush().await.unwrap();
-    let refused = eventually(|| async { cluster.log(0).contains("certificate has expired").then_some(()) });
-    assert!(refused.await.is_some(), "{}", cluster.logs());
 }
 
 /// Reads a listener's address from the first node's log.

@@ -19,6 +19,10 @@ pub struct CertificateIdentity {
     pub is_node: bool,
 }
 
+const DAY: i64 = 86_400;
+/// A certificate that is valid for less time is short-lived.
+const SHORT_LIFETIME: i64 = 31 * DAY;
+
 /// A certificate's validity period in Unix seconds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Validity {
@@ -60,6 +64,8 @@ impl fmt::Display for CertificateIdentity {
 }
 
 impl Validity {
+    pub const CLIENT_FIX: &str = "run `berth certs renew` or use your issuer, and replace tls.crt in this client's TLS folder; no restart is needed";
+
     pub(super) fn parse(der: &[u8]) -> Option<Self> {
         parse(der).as_ref().map(Self::of)
     }
@@ -82,6 +88,25 @@ impl Validity {
     /// Returns the remaining time. It is negative after the expiry.
     pub fn seconds_left(self) -> i64 {
         self.not_after - ASN1Time::now().timestamp()
+    }
+
+    /// Returns the time before its expiry from which a client's certificate is overdue for renewal.
+    ///
+    /// Tools renew a certificate with up to a third of its life left, and a short-lived one only at its very end.
+    pub fn client_warning_seconds(self) -> i64 {
+        let lifetime = self.not_after - self.not_before;
+        if lifetime < SHORT_LIFETIME { 0 } else { (30 * DAY).min(lifetime / 4) }
+    }
+
+    /// Describes a client's certificate that has `left` seconds left, if it is overdue or has expired.
+    pub fn client_problem(self, left: i64) -> Option<String> {
+        let when = match left {
+            _ if left >= self.client_warning_seconds() => return None,
+            ..0 => "has expired, so the nodes refuse its calls".to_owned(),
+            _ if left < 2 * DAY => format!("expires in {} h {} min", left / 3_600, left / 60 % 60),
+            _ => format!("expires in {} days", left / DAY),
+        };
+        Some(format!("the client certificate {when}"))
     }
 }
 

@@ -84,6 +84,12 @@ impl Client {
         Self::connect_with(endpoints, options, Credentials::default())
     }
 
+    /// Returns the TLS configuration, so that Berth's own programs can watch their certificates.
+    #[doc(hidden)]
+    pub fn tls(&self) -> Option<&berth_auth::tls::Tls> {
+        self.nodes.dialer.credentials.tls.as_ref()
+    }
+
     /// Like [`Client::connect`], with TLS or a token. The credentials also apply to discovered nodes.
     pub fn connect_with<A: AsRef<str>>(
         endpoints: &[A],

@@ -85,7 +85,7 @@ impl Service<http::Request<Body>> for Channel {
 #[derive(Debug, Clone)]
 pub(crate) struct Dialer {
     connect_timeout: Duration,
-    credentials: Credentials,
+    pub(crate) credentials: Credentials,
     pub(crate) addresses: Arc<Addresses>,
     /// Limits the log to one warning for each series of TLS failures.
     has_warned: Arc<AtomicBool>,

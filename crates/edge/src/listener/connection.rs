@@ -8,9 +8,11 @@ use std::task::{Context, Poll, ready};
 use std::time::{Duration, UNIX_EPOCH};
 
 use bytes::Bytes;
+use futures_util::FutureExt;
 use hyper::body::Incoming;
 use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadBuf};
+use tokio::sync::Notify;
 
 use super::accept::{AcceptedConnection, ListenerShutdown};
 use super::budget::Account;
@@ -44,12 +46,14 @@ pub enum ConnectionKind {
 }
 
 /// Limits on a connection's life, in addition to the maximum age.
-#[derive(Debug, Clone, Copy, Default)]
+#[derive(Debug, Clone, Default)]
 pub(super) struct Lifetime {
     /// The connection closes after this long unless a call has been authorized.
     pub(super) unauthorized: Option<Duration>,
     /// Expiry of the client's certificate in Unix seconds.
     pub(super) not_after: Option<i64>,
+    /// Signals that a call was refused for that expiry. After a step of the wall clock, the timer would fire too late.
+    pub(super) expired: Arc<Notify>,
 }
 
 /// Serves a connection until it closes. With `web`, it also serves the HTTP/JSON API and the console.
@@ -131,6 +135,7 @@ async fn supervise<C: Future<Output = hyper::Result<()>>>(
     let mut timer = pin!(age_timer(kind, peer.port(), lifetime.not_after));
     let mut authorization = pin!(tokio::time::sleep(lifetime.unauthorized.unwrap_or_default()));
     let (mut is_draining, mut needs_authorization) = (false, lifetime.unauthorized.is_some());
+    let mut expired = pin!(lifetime.expired.notified().fuse());
     loop {
         let serving = std::future::poll_fn(|cx| {
             let polled = connection.as_mut().poll(cx).map_err(io::Error::other);
@@ -160,6 +165,10 @@ async fn supervise<C: Future<Output = hyper::Result<()>>>(
                     drain(connection.as_mut());
                     authorization.set(tokio::time::sleep(UNAUTHORIZED_GRACE));
                 }
+            }
+            () = &mut expired => {
+                drain(connection.as_mut());
+                timer.start_grace(UNAUTHORIZED_GRACE);
             }
             age = &mut timer => match age {
                 AgeEvent::MaxAge => drain(connection.as_mut()),
@@ -220,6 +229,13 @@ struct AgeTimer {
     in_grace: bool,
 }
 
+impl AgeTimer {
+    fn start_grace(&mut self, grace: Duration) {
+        self.sleep = Some(Box::pin(tokio::time::sleep(grace)));
+        self.in_grace = true;
+    }
+}
+
 impl Future for AgeTimer {
     type Output = AgeEvent;
 
@@ -233,9 +249,7 @@ impl Future for AgeTimer {
             this.sleep = None;
             return Poll::Ready(AgeEvent::GraceExpired);
         }
-        let grace_end = tokio::time::Instant::now() + AGE_GRACE;
-        sleep.as_mut().reset(grace_end);
-        this.in_grace = true;
+        this.start_grace(AGE_GRACE);
         Poll::Ready(AgeEvent::MaxAge)
     }
 }

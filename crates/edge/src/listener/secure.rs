@@ -158,6 +158,7 @@ impl Acceptor {
                     unauthorized: (self.security.requires_tls && identity.is_none())
                         .then_some(ANONYMOUS_TIMEOUT),
                     not_after: identity.as_ref().map(|identity| identity.not_after),
+                    expired: Arc::default(),
                 };
                 if is_tls {
                     accepted.account.set_tls(identity);
@@ -165,11 +166,12 @@ impl Acceptor {
                 if is_tls && kind == ConnectionKind::Peers {
                     accepted.account.pin();
                 }
-                (self.refuse_after(lifetime.not_after, handler, kind), lifetime)
+                (self.refuse_after(&lifetime, handler, kind), lifetime)
             }
-            Err(status) => {
-                (self.refuse(status, kind), Lifetime { unauthorized: Some(REFUSED_TIMEOUT), not_after: None })
-            }
+            Err(status) => (
+                self.refuse(status, kind),
+                Lifetime { unauthorized: Some(REFUSED_TIMEOUT), ..Lifetime::default() },
+            ),
         };
         let web = self.security.web.clone().filter(|_| kind == ConnectionKind::Clients);
         connection::serve(accepted, handler, kind, lifetime, web).await;
@@ -199,16 +201,20 @@ impl Acceptor {
         refusal(ErrorReason::Unauthenticated, &problem)
     }
 
-    /// Refuses new calls once the client's certificate has expired. The connection sends GOAWAY earlier, but a client
-    /// can ignore it.
-    fn refuse_after(&self, not_after: Option<i64>, handler: Handler, kind: ConnectionKind) -> Handler {
-        let Some(not_after) = not_after else { return handler };
+    /// Refuses new calls once the client's certificate has expired, and closes the connection. It sends GOAWAY earlier,
+    /// but a client can ignore that.
+    fn refuse_after(&self, lifetime: &Lifetime, handler: Handler, kind: ConnectionKind) -> Handler {
+        let Some(not_after) = lifetime.not_after else { return handler };
+        let expired = Arc::clone(&lifetime.expired);
         let message = "the client certificate has expired; renew it and reconnect";
         let error = ApiError::with_reason(Code::Unauthenticated, ErrorReason::Unauthenticated, message);
         let refuse = self.refuse(error.into(), kind);
         Arc::new(move |request, account| {
-            let is_expired = berth_host::since_epoch().as_secs() > not_after.unsigned_abs();
-            if is_expired { refuse(request, account) } else { handler(request, account) }
+            if berth_host::since_epoch().as_secs() <= not_after.unsigned_abs() {
+                return handler(request, account);
+            }
+            expired.notify_one();
+            refuse(request, account)
         })
     }
 
