@@ -157,6 +157,13 @@ class InCluster(WithMirror):
         self.use_documented_user(self.use_cluster(2).nodes, "-cluster")
         self.expect_both_refuse("NoPermissionError", "cluster")
 
+    def test_cluster_that_shows_only_redirections_is_refused(self) -> None:
+        cluster = self.use_cluster(2)
+        [other] = (node for node in cluster.nodes if node is not cluster.owner(STATE))
+        os.environ["REDIS_URL"] = f"{other.url}?protocol=2"
+        self.use_documented_user(cluster.nodes, "-cluster")
+        self.expect_refusal([PREFIX], "allow CLUSTER SLOTS")
+
     def expect_failover_after(self, failure: signal.Signals) -> None:
         cluster = self.use_cluster(3, "--cluster-node-timeout", "3000")
         primary = cluster.owner(STATE)

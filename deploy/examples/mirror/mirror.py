@@ -190,7 +190,11 @@ class Mirror:
 
     def tolerate(self, error: Exception) -> None:
         """Raises the error if trying again cannot help."""
-        if isinstance(error, ResponseError) and error.status_code == "CROSSSLOT":
+        code = error.status_code if isinstance(error, ResponseError) else None
+        if code == "MOVED" and not self.cluster:
+            # With protocol=2 in the URL, or with CLUSTER renamed, `is_cluster` cannot see the mode.
+            raise Refusal(f"this cluster hides the shard of `{self.prefix}`; allow CLUSTER SLOTS for REDIS_URL's user")
+        if code == "CROSSSLOT":
             # A proxy, such as that of Azure's Enterprise policy, hides its cluster until now.
             raise needs_hash_tag(self.prefix)
         cause, advice = diagnose(error)
