@@ -24,11 +24,28 @@ until diff <(exported) <(mirrored | sort); do sleep 0.2; done
 """
 IS_BACK = """
 [ "$(keys | grep -vc '^hub:')" = 0 ]
-[ "$(keys | wc -l)" = 20 ]
+[ "$(keys | wc -l)" = 24 ]
 [ "$(for n in 1 2 3; do redis get hub:meter-00000$n; done | cut -d. -f1 | xargs)" = "prod-2 prod-1 prod-2" ]
 """
+# The old cache has a wrong hub for IDs that a shell or `redis-cli` could misread.
+ADD_ODD_IDS = r"""
+printf '%s\n' "it's;\$HOME,(%2F)#=@:+!" '*' -x 007 >odd.txt
+berth import odd.txt --hub prod-1
+while read -r id; do redis set "hub:$id" prod-2.azure-devices.net EX 900; done <odd.txt
+"""
+ODD_IDS_ARE_CORRECTED = """
+while read -r id; do
+  [ "$(redis get "hub:$id")" = prod-1.azure-devices.net ]
+  [ "$(redis ttl "hub:$id")" -gt 0 ]
+done <odd.txt
+"""
 # Each check follows the block that has this text.
-CHECKS = {"--compare '{berth}:'": MATCHES_EXPORT, "/reconcile": MATCHES_EXPORT, "delete_keys": IS_BACK}
+CHECKS = {
+    "--compare '{berth}:'": MATCHES_EXPORT,
+    "/reconcile": ADD_ODD_IDS + MATCHES_EXPORT,
+    "KEEPTTL": ODD_IDS_ARE_CORRECTED,
+    "delete_keys": IS_BACK,
+}
 
 
 def pattern(expected: str) -> str:
