@@ -356,6 +356,10 @@ async fn throttling_backs_off_the_whole_scope() {
 #[tokio::test(flavor = "multi_thread")]
 async fn many_devices_stay_within_the_budget() {
     let mut bed = MockAzureBed::start().await;
+    // Under another rule, the refused reports start a listing of groups, whose wait for budget advances this clock.
+    let mut topology = bed::topology();
+    topology.scopes[0].repair = Some(v1::RepairRule::Enforce as i32);
+    bed.server.topology.apply(apply(topology)).await.unwrap();
     let mut verified = 0;
     for index in 0..60 {
         let device = format!("d-{index}");
