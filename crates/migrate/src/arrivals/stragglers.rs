@@ -102,7 +102,7 @@ impl StragglerChecks {
                 schedule.needs_turn = true;
                 schedule.is_listed = self.is_listed(&straggler.device);
                 let mut delay = schedule.delays.next_delay();
-                // A look shows the arrival of a switched straggler only by ending its drift.
+                // A switched straggler without drift may be arriving, after the look that has found its sign.
                 if !failed_scopes.contains(&scope) && (need != Need::Confirmation || schedule.is_listed) {
                     delay = delay.max(self.rest(&straggler).unwrap_or_default());
                 }
@@ -141,6 +141,7 @@ impl StragglerChecks {
     async fn due_checks(&mut self) -> Vec<(Straggler, Option<Mapping>, Need, Schedule)> {
         let now = self.term.clock.monotonic();
         let mut previous = std::mem::take(&mut self.schedules);
+        let arrived = std::mem::take(&mut *self.uninstructed.arrived.lock());
         let mut due = Vec::new();
         for (straggler, mapping, need) in self.list.current(&self.term).await {
             // Another migration is responsible for the device now.
@@ -160,11 +161,15 @@ impl StragglerChecks {
                 is_enrollment_checked: !is_first,
                 is_listed: false,
             };
-            let schedule = match previous.remove(&straggler) {
+            let mut schedule = match previous.remove(&straggler) {
                 Some(schedule) if schedule.epoch == epoch => schedule,
                 Some(_) => new,
                 None => self.inherit(&straggler, mapping.as_ref(), new).unwrap_or(new),
             };
+            // Under a new leader, the device may have no drift yet that its arrival could end.
+            if need == Need::Confirmation && arrived.contains(&straggler.device) {
+                (schedule.due, schedule.needs_turn) = (now, false);
+            }
             let is_done = need == Need::OneCheck && schedule.is_enrollment_checked;
             let has_sign = schedule.is_listed && !self.is_listed(&straggler.device);
             if !is_done && (schedule.due <= now || has_sign) {

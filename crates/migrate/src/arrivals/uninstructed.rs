@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use berth_core::migration::{Migration, Phase};
-use berth_core::{MigrationNo, Scope, ScopeNo, Topology};
+use berth_core::{DeviceId, MigrationNo, Scope, ScopeNo, Topology};
 use berth_reconcile::{Term, Verifier};
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use parking_lot::Mutex;
@@ -64,6 +64,8 @@ pub struct UninstructedArrivals {
     cleared: Mutex<BTreeSet<(MigrationNo, ScopeNo, Stage)>>,
     /// The migrations for which a query of a hub has failed in the last look.
     blind: Mutex<BTreeSet<MigrationNo>>,
+    /// The switched stragglers that a look has seen at their mapped hubs. `stragglers` takes them every second.
+    pub(super) arrived: Mutex<BTreeSet<DeviceId>>,
     /// Signals the end of a last look.
     pub has_cleared: Notify,
 }
@@ -76,6 +78,7 @@ impl UninstructedArrivals {
             shared: SharedCalls::default(),
             cleared: Mutex::default(),
             blind: Mutex::default(),
+            arrived: Mutex::default(),
             has_cleared: Notify::new(),
         }
     }

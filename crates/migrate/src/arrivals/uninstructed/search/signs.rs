@@ -130,7 +130,7 @@ impl<'a> Look<'a> {
         (mapping.hub == Some(hub)) == self.is_switched(snapshot, &row.device)
     }
 
-    /// Returns true for a straggler that is expected at its mapped hub. Its verification ends its drift, and `stragglers` does the rest.
+    /// Returns true for a straggler that is expected at its mapped hub. Its mapping does not change, so `stragglers` records its arrival.
     fn is_switched(&self, snapshot: &Snapshot, device: &DeviceId) -> bool {
         matches!(snapshot.member_outcome(self.search.no, device), Ok(Some(outcome)) if self.migration.is_unreachable_outcome(outcome))
     }
@@ -282,7 +282,10 @@ impl<'a> Look<'a> {
                     self.term.clock.sleep(Duration::from_millis(ASSIGNING_TTL_MS)).await
                 }
                 finding @ Finding::Changed => return Ok(finding),
-                finding @ Finding::Confirmed if is_switched => return Ok(finding),
+                finding @ Finding::Confirmed if is_switched => {
+                    self.search.uninstructed.arrived.lock().insert(device.clone());
+                    return Ok(finding);
+                }
                 // DPS contradicts the sign, but its read may be older.
                 _ if may_lag => {
                     may_lag = false;
