@@ -60,3 +60,11 @@ fn bulk_removal_takes_one_revision_for_each_thousand_devices() {
     assert_eq!(revision(&bed), before + 3);
     assert_eq!(value(&bed, "device list"), Value::Array(Vec::new()));
 }
+
+#[test]
+fn assignment_that_leaves_a_device_retired_warns() {
+    let bed = bed_with_retired_devices();
+    let assign =
+        |id: &str| run(&bed, &format!("device assign {id} --hub h1.example --status unassigned")).err;
+    assert!(assign("scrapped").contains("stays retired") && !assign("boxed").contains("retired"));
+}

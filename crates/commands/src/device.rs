@@ -268,6 +268,9 @@ async fn assign(common: &GlobalArgs, args: AssignArgs, screen: &mut Screen) -> R
     {
         labels.warn(&client, args.write.dry_run, screen).await;
     }
+    if args.status == Some(v1::MappingStatus::Unassigned) && !response.created && !response.moved {
+        retired::warn_if_still_retired(&client, &args.id, screen).await;
+    }
     present::print_warnings(&response.warnings, screen);
     present::print_departure(&args.id, &response.left_migration, args.write.dry_run, screen);
     let document = Assigned::new(&args.id, args.write.dry_run, &response);

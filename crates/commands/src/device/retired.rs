@@ -2,10 +2,11 @@
 
 use std::time::Duration;
 
-use berth_client::v1;
+use berth_client::{Client, v1};
 use clap::Args;
 
 use crate::parse;
+use crate::screen::Screen;
 
 #[derive(Debug, Clone, Copy, Args)]
 pub(crate) struct RetiredArgs {
@@ -38,6 +39,16 @@ impl RetiredArgs {
             !self.is_set()
                 || retired_at(mapping).is_some_and(|at| latest.is_none_or(|latest| i128::from(at) <= latest))
         }
+    }
+}
+
+/// An operator may assign refurbished stock to the hub that it has. Only a new hub or status changes the evidence.
+pub(super) async fn warn_if_still_retired(client: &Client, id: &str, screen: &mut Screen) {
+    if super::read(client, id).await.is_ok_and(|mapping| retired_at(&mapping).is_some()) {
+        screen.print_diagnostic(&format!(
+            "warning: `{id}` stays retired, so `berth device remove --retired` selects it; to place it, remove it and \
+             assign it again"
+        ));
     }
 }
 
