@@ -103,6 +103,10 @@ impl GatewayTest {
     async fn with_settings(edit: impl FnOnce(&mut Settings)) -> Self {
         let bed = AzureBed::real_time(emulator(), 1).await;
         bed.run(Command::Throttle { enabled: false, factor: 1.0 }).await;
+        Self::on(bed, edit).await
+    }
+
+    async fn on(bed: AzureBed, edit: impl FnOnce(&mut Settings)) -> Self {
         let mut settings = settings(&bed);
         edit(&mut settings);
         let gateway = Gateway::start(Config::from_settings(settings).unwrap()).await.unwrap();

@@ -194,7 +194,12 @@ impl BulkCall<'_> {
     }
 
     fn search(&self, item: &BulkItem, deadline: Instant) -> Search {
-        Search { operation: self.route.operation, creates: item.may_create_device(), deadline }
+        Search {
+            operation: self.route.operation,
+            creates: item.may_create_device(),
+            arrived: Instant::now(),
+            deadline,
+        }
     }
 
     /// Checks that `hub` may create the identity. Returns true if none of `hubs` has it.
@@ -206,7 +211,7 @@ impl BulkCall<'_> {
         deadline: Instant,
     ) -> Result<bool, GatewayError> {
         let (device, parent) = (item.device.as_str(), parent_of(&item.device, &item.fields));
-        let _permit = self.proxy.search_permit(self.route.operation)?;
+        let _permit = self.proxy.search_permit(self.route.operation, deadline).await?;
         let found = self.proxy.hubs_with_device(hubs, device, deadline).await?;
         match found.first() {
             None => self.proxy.check_parent(parent.as_ref(), hub, deadline).await.map(|()| true),

@@ -378,7 +378,12 @@ impl HubCall<'_> {
     }
 
     fn hub_search(self) -> Search {
-        Search { operation: self.operation, creates: self.search.is_some(), deadline: self.deadline }
+        Search {
+            operation: self.operation,
+            creates: self.search.is_some(),
+            arrived: Instant::now(),
+            deadline: self.deadline,
+        }
     }
 
     async fn forward_to(self, device: &str, hub: &str) -> Result<Response<Payload>, GatewayError> {

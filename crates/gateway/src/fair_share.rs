@@ -37,9 +37,13 @@ impl FairShare {
         Some(SharePermit { share: Arc::clone(self), _permit: permit })
     }
 
+    pub(crate) fn held(&self) -> usize {
+        self.held.load(Ordering::Relaxed)
+    }
+
     /// Returns true if the holder is far below its limit.
     pub(crate) fn has_ample_room(&self) -> bool {
-        3 * self.held.load(Ordering::Relaxed) <= self.allowance()
+        3 * self.held() <= self.allowance()
     }
 
     fn allowance(&self) -> usize {

@@ -31,6 +31,8 @@ pub(crate) struct Search {
     pub(crate) operation: Operation,
     /// A create expects to find nothing, so it never waits after an earlier search.
     pub(crate) creates: bool,
+    /// The call shares any search that has begun since. A message can arrive long before its turn in its device's queue.
+    pub(crate) arrived: Instant,
     pub(crate) deadline: Instant,
 }
 
@@ -131,21 +133,33 @@ impl Proxy {
         device: &str,
         search: Search,
     ) -> Result<Vec<String>, GatewayError> {
-        let _permit = self.search_permit(search.operation)?;
+        let _permit = self.search_permit(search.operation, search.deadline).await?;
         let found = self.search_hubs(device, search.deadline);
         if search.creates {
             self.missed_ids.forget(device);
             return found.await;
         }
-        self.missed_ids.search(device, search.deadline.into(), found).await
+        self.missed_ids.search(device, search.arrived.into(), search.deadline.into(), found).await
     }
 
     /// A search needs no permit if there is only one hub, or for a message, which the credit of its link limits.
-    pub(crate) fn search_permit(&self, operation: Operation) -> Result<Option<SharePermit>, GatewayError> {
+    pub(crate) async fn search_permit(
+        &self,
+        operation: Operation,
+        deadline: Instant,
+    ) -> Result<Option<SharePermit>, GatewayError> {
         if operation == Operation::SendMessage || !self.hubs.has_several_hubs() {
             return Ok(None);
         }
-        self.hubs.pools.try_acquire_for_search(operation).map(Some).ok_or_else(|| {
+        let pools = &self.hubs.pools;
+        let permit = match operation {
+            // The SDKs retry a call after 429, but return the error of a bulk item as a result.
+            Operation::BulkUpdate | Operation::RenewKeys => {
+                tokio::time::timeout_at(deadline.into(), pools.acquire_for_search(operation)).await.ok()
+            }
+            _ => pools.try_acquire_for_search(operation),
+        };
+        permit.map(Some).ok_or_else(|| {
             self.metrics.record_shed("searches");
             let message = "too many calls are searching the hubs for their devices; retry later";
             GatewayError::new(HubErrorCode::ThrottlingException, message).with_retry_after(SHED_RETRY_AFTER)

@@ -39,10 +39,10 @@ impl MissedIds {
     pub(crate) async fn search(
         &self,
         device: &str,
+        arrived: Instant,
         deadline: Instant,
         search: impl Future<Output = Found>,
     ) -> Found {
-        let arrived = Instant::now();
         let timed_out = || {
             let message = format!(
                 "no hub had device `{device}` a moment ago, and the next search did not end in time; the call did \
@@ -109,7 +109,7 @@ mod tests {
 
     async fn after_a_miss() -> MissedIds {
         let ids = MissedIds::default();
-        ids.search("d", in_a_minute(), async { Ok(Vec::new()) }).await.unwrap();
+        ids.search("d", Instant::now(), in_a_minute(), async { Ok(Vec::new()) }).await.unwrap();
         ids
     }
 
@@ -118,7 +118,7 @@ mod tests {
         let ids = after_a_miss().await;
         let (begin, begun) = tokio::sync::oneshot::channel();
         let (arrive, arrived) = tokio::sync::oneshot::channel();
-        let early = ids.search("d", in_a_minute(), async {
+        let early = ids.search("d", Instant::now(), in_a_minute(), async {
             begin.send(()).unwrap();
             arrived.await.unwrap();
             Ok(Vec::new())
@@ -126,7 +126,7 @@ mod tests {
         let late = async {
             begun.await.unwrap();
             arrive.send(()).unwrap();
-            ids.search("d", in_a_minute(), async { Ok(vec!["hub".to_owned()]) }).await
+            ids.search("d", Instant::now(), in_a_minute(), async { Ok(vec!["hub".to_owned()]) }).await
         };
         assert_eq!(tokio::join!(early, late), (Ok(Vec::new()), Ok(vec!["hub".to_owned()])));
     }
@@ -136,7 +136,7 @@ mod tests {
         let ids = after_a_miss().await;
         let searches = AtomicU32::new(0);
         let call = |deadline| {
-            ids.search("d", deadline, async {
+            ids.search("d", Instant::now(), deadline, async {
                 searches.fetch_add(1, Ordering::Relaxed);
                 Ok(Vec::new())
             })
@@ -153,13 +153,17 @@ mod tests {
         let ids = after_a_miss().await;
         let deadline = Instant::now() + PAUSE + Duration::from_millis(10);
         let search = async { Err(GatewayError::new(HubErrorCode::ServiceUnavailable, "the hub timed out")) };
-        let error = ids.search("d", deadline, search).await.unwrap_err();
+        let error = ids.search("d", Instant::now(), deadline, search).await.unwrap_err();
         assert!(error.message.contains("a moment ago"), "{error:?}");
     }
 
     #[tokio::test]
     async fn other_ids_do_not_wait() {
         let ids = after_a_miss().await;
-        assert!(ids.search("other", in_a_minute(), async { Ok(Vec::new()) }).now_or_never().is_some());
+        assert!(
+            ids.search("other", Instant::now(), in_a_minute(), async { Ok(Vec::new()) })
+                .now_or_never()
+                .is_some()
+        );
     }
 }

@@ -4,6 +4,7 @@
 //! `handler` admits a call before its hub is known. The permits here then bound the calls that wait for each hub.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
@@ -13,11 +14,15 @@ use crate::route::Operation;
 
 /// One of several hubs can hold three quarters of a pool.
 const FACTOR: usize = 3;
+/// The first waiting search tries again this often. A search that cannot wait can take a permit in between.
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The pools of methods, reads and writes, which match the limits of `handler`.
 #[derive(Debug)]
 pub(crate) struct PermitPools {
     pools: [Pool; 3],
+    /// The searches that wait take turns. The limit on calls bounds their number.
+    queue: tokio::sync::Mutex<()>,
 }
 
 #[derive(Debug)]
@@ -61,7 +66,7 @@ impl PermitPools {
             let free = Arc::new(Semaphore::new(size));
             Pool { size, searches: FairShare::new(&free, FACTOR), free }
         });
-        Self { pools }
+        Self { pools, queue: Default::default() }
     }
 
     /// The only hub of a gateway can use all permits.
@@ -76,6 +81,17 @@ impl PermitPools {
 
     pub(crate) fn try_acquire_for_search(&self, operation: Operation) -> Option<SharePermit> {
         self.pools[pool_index(operation)].searches.try_acquire()
+    }
+
+    /// The caller sets the timeout.
+    pub(crate) async fn acquire_for_search(&self, operation: Operation) -> SharePermit {
+        let _turn = self.queue.lock().await;
+        loop {
+            if let Some(permit) = self.try_acquire_for_search(operation) {
+                return permit;
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
     }
 }
 

@@ -1,6 +1,7 @@
 //! Cloud-to-device messages through the gateway.
 
 mod access;
+mod bursts;
 mod faults;
 mod moves;
 

@@ -159,6 +159,24 @@ async fn assign(test: &GatewayTest, id: &str, hub: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn concurrent_bulk_creates_wait_for_their_searches() {
+    let test = GatewayTest::with_settings(|settings| {
+        settings.placement = placement();
+        settings.limits.calls = Some(128);
+    })
+    .await;
+    test.bed.run(Command::Latency { operation: "hub.twin.get".to_owned(), ms: 200 }).await;
+    let creates = (0..12).map(|batch| {
+        let items = (0..16).map(|no| json!({ "id": format!("d-{batch}-{no}"), "importMode": "create" }));
+        call(&test.app, "POST /devices", items.collect())
+    });
+    for (status, _, response) in join_all(creates).await {
+        assert_eq!(status, 200, "{response}");
+    }
+    test.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn hubs_without_limits_fill_evenly() {
     let test = GatewayTest::with_settings(|settings| settings.placement = placement()).await;
     for (id, hub) in [("a", 0), ("b", 1), ("c", 0), ("d", 1)] {

@@ -15,7 +15,7 @@ use parking_lot::Mutex;
 
 use super::failure::{AttemptError, Rejection, lookup_refusal, may_be_queued, not_queued};
 use super::order::Ticket;
-use super::share::{CreditShares, Destination, SLOT_TIMEOUT, Slot};
+use super::share::{CreditShares, Destination, SHORT_TIMEOUT, Slot};
 use crate::device::no_hub_error;
 use crate::fault::Fault;
 use crate::hubs::outcome_label;
@@ -34,6 +34,7 @@ pub(super) struct MessageSend<'a> {
     proxy: &'a Proxy,
     shares: &'a CreditShares,
     delivery: &'a Delivery,
+    arrived: Instant,
     deadline: Instant,
     /// Set once a hub reports the device as not found.
     was_missing: AtomicBool,
@@ -50,10 +51,10 @@ impl<'a> MessageSend<'a> {
         shares: &'a CreditShares,
         delivery: &'a Delivery,
         ticket: Ticket,
-        deadline: Instant,
+        (arrived, deadline): (Instant, Instant),
     ) -> Self {
         let (was_missing, is_sending, slot) = Default::default();
-        Self { proxy, shares, delivery, deadline, was_missing, is_sending, slot, ticket }
+        Self { proxy, shares, delivery, arrived, deadline, was_missing, is_sending, slot, ticket }
     }
 
     pub(super) async fn run(&self) -> Result<(), Refusal> {
@@ -156,16 +157,17 @@ impl<'a> MessageSend<'a> {
     /// only if that share is full.
     async fn reserve_while_queued(&self) -> Refusal {
         let is_stalled = |destination| self.shares.is_stalled(self.delivery.link, destination);
-        if !self.ticket.destination().is_some_and(is_stalled) {
-            tokio::time::sleep(SLOT_TIMEOUT).await;
+        let destination = || self.ticket.destination().map(Destination::behind);
+        if !destination().is_some_and(is_stalled) {
+            tokio::time::sleep(SHORT_TIMEOUT).await;
         }
         loop {
-            if let Some(destination) = self.ticket.destination()
+            if let Some(destination) = destination()
                 && let Err(refusal) = self.reserve(destination).await
             {
                 return refusal;
             }
-            tokio::time::sleep(SLOT_TIMEOUT).await;
+            tokio::time::sleep(SHORT_TIMEOUT).await;
         }
     }
 
@@ -253,7 +255,12 @@ impl<'a> MessageSend<'a> {
     }
 
     fn search(&self) -> Search {
-        Search { operation: Operation::SendMessage, creates: false, deadline: self.deadline }
+        Search {
+            operation: Operation::SendMessage,
+            creates: false,
+            arrived: self.arrived,
+            deadline: self.deadline,
+        }
     }
 
     fn attempt_timeout(&self) -> Result<Duration, Refusal> {

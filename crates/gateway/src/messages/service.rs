@@ -104,11 +104,13 @@ impl Handler for MessageHandler {
             self.refused(&refusal);
             return Box::pin(std::future::ready(Outcome::Rejected(refusal)));
         };
-        let deadline = Instant::now() + gateway.timeout.min(SEND_TIMEOUT_MAX);
+        let arrived = Instant::now();
+        let deadline = arrived + gateway.timeout.min(SEND_TIMEOUT_MAX);
         Box::pin(async move {
             let metrics = &gateway.proxy.metrics.messages;
             let _in_flight = GaugeGuard::new(&metrics.in_flight);
-            let result = MessageSend::new(&gateway.proxy, &shares, &delivery, ticket, deadline).run().await;
+            let result =
+                MessageSend::new(&gateway.proxy, &shares, &delivery, ticket, (arrived, deadline)).run().await;
             if let Err(refusal) = &result {
                 tracing::debug!(device = delivery.to.device, %refusal, "message was rejected");
             }

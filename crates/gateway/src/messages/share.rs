@@ -3,26 +3,34 @@
 
 use std::collections::HashMap;
 use std::fmt;
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::sync::{Notify, Semaphore};
+use tokio::time::timeout;
 
 use crate::fair_share::{FairShare, SharePermit};
 
 /// One destination can hold half of a link's credit.
 const FACTOR: usize = 1;
-/// Maximum wait for a slot. It lets a burst to a healthy hub pass without rejections.
-pub(super) const SLOT_TIMEOUT: Duration = Duration::from_secs(1);
+/// Maximum wait for a slot. It lets a broadcast outlast a short pause of its hubs.
+const SLOT_TIMEOUT: Duration = Duration::from_secs(5);
+/// The wait ends after this time if the destination holds half of the link by then. Its waiting messages have taken the
+/// rest of the credit, so a hub that hangs would otherwise block the link for the whole [`SLOT_TIMEOUT`].
+pub(super) const SHORT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The cause of a message's wait.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub(super) enum Destination {
     Hub(Arc<str>),
-    /// Any device whose hub is uncertain.
+    /// The first message of any device whose hub is uncertain.
     Moving,
+    /// The later messages of those devices. A few deleted devices with full queues would otherwise take every slot from
+    /// the devices that have only moved.
+    BehindMoving,
 }
 
 #[derive(Debug)]
@@ -79,7 +87,11 @@ impl CreditShares {
         if share.is_stalled.load(Ordering::Relaxed) {
             slot.permit = share.slots.try_acquire();
         } else {
-            slot.permit = tokio::time::timeout(SLOT_TIMEOUT, share.wait_for_slot()).await.ok();
+            let mut wait = pin!(share.wait_for_slot());
+            slot.permit = timeout(SHORT_TIMEOUT, &mut wait).await.ok();
+            if slot.permit.is_none() && !self.holds_half(link, &slot.destination) {
+                slot.permit = timeout(SLOT_TIMEOUT.saturating_sub(SHORT_TIMEOUT), wait).await.ok();
+            }
             share.is_stalled.fetch_or(slot.permit.is_none(), Ordering::Relaxed);
         }
         slot.permit.is_some().then_some(slot)
@@ -89,6 +101,14 @@ impl CreditShares {
         let links = self.links.lock();
         let entry = links.get(&link).and_then(|link| link.shares.get(&destination));
         entry.is_some_and(|entry| entry.share.is_stalled.load(Ordering::Relaxed))
+    }
+
+    /// All messages for moving devices count together.
+    fn holds_half(&self, link: u64, destination: &Destination) -> bool {
+        let links = self.links.lock();
+        let shares = links.get(&link).into_iter().flat_map(|link| &link.shares);
+        let own = shares.filter(|(other, _)| other.hub() == destination.hub());
+        2 * own.map(|(_, entry)| entry.share.slots.held()).sum::<usize>() >= self.link_credit
     }
 
     fn register(&self, link: u64, destination: Destination) -> (Slot<'_>, Arc<Share>) {
@@ -148,12 +168,23 @@ impl Drop for Slot<'_> {
     }
 }
 
+impl Destination {
+    fn hub(&self) -> Option<&str> {
+        match self {
+            Self::Hub(hub) => Some(hub),
+            Self::Moving | Self::BehindMoving => None,
+        }
+    }
+
+    /// Returns the destination of the messages that queue behind one with this destination.
+    pub(super) fn behind(self) -> Self {
+        if self == Self::Moving { Self::BehindMoving } else { self }
+    }
+}
+
 impl fmt::Display for Destination {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Hub(hub) => hub,
-            Self::Moving => "moving devices",
-        })
+        f.write_str(self.hub().unwrap_or("moving devices"))
     }
 }
 
