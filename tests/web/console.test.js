@@ -593,6 +593,113 @@ test('pages explain an unreachable device, a blocked move and a dead hub', async
   await sees(page, 'Hub in stamp');
 });
 
+for (const javaScriptEnabled of [true, false]) {
+  test(`a button applies only what its page has previewed, ${javaScriptEnabled ? 'with' : 'without'} scripts`, async (t) => {
+    const small = new Cluster();
+    t.after(() => small.stop());
+    await small.startFleet({ nodes: 1, devices: 4 });
+    const home = `http://${small.address(0)}/console/`;
+    const page = await open(t, '', `${home}new-migration?from=hub:${HUBS.test}&to=hub:${HUBS.prod}&nudge=first&automatic=true`, { javaScriptEnabled });
+    /**
+     * Presses a button after an edit, which must only show a dry run, and then presses it again.
+     * @param {string} label
+     * @param {string} line A command whose result changes only at the second press.
+     * @param {(result: any) => unknown} pick
+     * @returns {Promise<unknown>}
+     */
+    const pressTwice = async (label, line, pick) => {
+      const earlier = pick(await small.json(line));
+      await page.getByLabel('Reason').fill('typed first');
+      await click(page, label);
+      await sees(page, 'The options have changed');
+      assert.deepEqual(pick(await small.json(line)), earlier, label);
+      assert.equal(await page.getByLabel('Reason').inputValue(), 'typed first');
+      if (javaScriptEnabled) await audit(page, `edited-${label.replaceAll(' ', '-')}`);
+      await click(page, label);
+      await page.waitForURL(/\/(migration|device)\?/);
+      return pick(await small.json(line));
+    };
+    /** @type {(action: string) => Promise<unknown>} */
+    const begin = async (action) => {
+      await page.goto(`${home}migration?id=1`);
+      return click(page, `${action}…`);
+    };
+
+    await click(page, 'Show the plan');
+    await sees(page, 'Nothing has changed yet');
+    await page.getByLabel('Rate limit').fill('77');
+    assert.equal(await pressTwice('Create the migration', 'migrate list', (all) => all.length), 1);
+    assert.equal((await small.json('migrate status 1')).spec.ramp.rate, 77);
+    await eventually('the move waits', async () => (await small.json('migrate status 1')).members.instructed === 4);
+
+    await begin('Set nudge');
+    assert.equal(await page.getByLabel('Nudge method').inputValue(), 'first');
+    for (const method of ['second', '']) {
+      await begin('Set nudge');
+      await page.getByLabel('Nudge method').fill(method);
+      assert.equal(await pressTwice('Set nudge', 'migrate status 1', (status) => status.spec.ramp.nudge ?? ''), method);
+    }
+
+    await begin('Complete');
+    await page.getByLabel('Members that may be left behind').fill('4');
+    await click(page, 'Show the dry run');
+    await sees(page, 'Nothing has changed yet');
+    await page.getByLabel('Members that may be left behind').fill('3');
+    await click(page, 'Complete');
+    await sees(page, 'This change would fail');
+
+    await begin('Roll back');
+    await page.getByLabel('Switch all mappings back now').check();
+    assert.match(String(await pressTwice('Roll back', 'migrate status 1', (status) => status.phase)), /^ROLL/);
+    await sees(page, 'Roll');
+
+    await small.berth(`device assign lone --create --hub ${HUBS.test}`);
+    await page.goto(`${home}device?id=lone`);
+    await click(page, 'Assign…');
+    await page.getByLabel('Hub', { exact: true }).selectOption(`hub:${HUBS.prod}`);
+    await click(page, 'Show the dry run');
+    await sees(page, 'Nothing has changed yet');
+    await page.getByLabel('Hub', { exact: true }).selectOption(`hub:${HUBS.other}`);
+    assert.equal(await pressTwice('Assign', 'lookup lone', (found) => found.hub), HUBS.other);
+
+    await page.goto(`${home}action?do=evacuate&id=hub:${HUBS.other}&to=hub:${HUBS.test}`);
+    await page.getByLabel('Target', { exact: true }).selectOption(`hub:${HUBS.prod}`);
+    await pressTwice('Evacuate', 'lookup lone', (found) => found.hub);
+    await eventually('the lookup switches', async () => (await small.json('lookup lone')).hub === HUBS.prod);
+  });
+}
+
+test('a form as an earlier release sent it still applies', async (t) => {
+  const small = new Cluster();
+  t.after(() => small.stop());
+  await small.startFleet({ nodes: 1, devices: 1 });
+  const home = `http://${small.address(0)}/console/`;
+  const page = await open(t, '', `${home}new-migration?from=hub:${HUBS.test}&to=hub:${HUBS.prod}`);
+  await click(page, 'Show the plan');
+  const token = await page.locator('[name=plan_token]').inputValue();
+  await page.request.post(`${home}new-migration`, { form: { from: `hub:${HUBS.test}`, to: `hub:${HUBS.prod}`, plan_token: token } });
+  const seen = (await small.json('migrate status 1')).history.at(-1).revision;
+  await page.request.post(`${home}action?do=cancel&id=1&seen=${seen}`, { form: { reason: 'x' } });
+  assert.match((await small.json('migrate status 1')).phase, /^CANCEL/);
+});
+
+test('the fleet page leads with a rejected nudge, and names its button', async (t) => {
+  const small = new Cluster();
+  t.after(() => small.stop());
+  await small.startFleet({ nodes: 1, devices: 5 });
+  await small.berth(`emulator connect ${HUBS.test} ${meter(1)}`);
+  await small.berth(`emulator behave ${meter(1)} fails:501`);
+  await small.berth(`migrate create ${meter(1)} --to ${HUBS.prod} --automatic --nudge mistyped`);
+  for (const number of [2, 3, 4]) await small.berth(`migrate create ${meter(number)} --to ${HUBS.prod}`);
+  const page = await open(t, '', `http://${small.address(0)}/console/`);
+  await sees(page, 'cannot proceed');
+  assert.match(await page.locator('.notice').first().innerText(), /Migration 1.*because the device answered.*501\.\s+Check.*“Set nudge”/s);
+  await audit(page, 'blocked-fleet');
+  await click(page, 'Migration 1');
+  await sees(page, 'choose another with “Set nudge”');
+  await audit(page, 'blocked-nudge');
+});
+
 test('a refused credential leads to the doctor, and its error comes second', async (t) => {
   const small = new Cluster();
   t.after(() => small.stop());
@@ -721,6 +828,11 @@ test('a wave below its threshold offers the release, and no estimate', async (t)
 test('a stalled move names the choices, and no time left', async (t) => {
   const page = await open(t, '', `http://${stalling.address(0)}/console/migration?id=1`);
   await page.locator('main').getByText('Stalled').waitFor({ timeout: STALL_MS + WAIT_MS });
+  assert.doesNotMatch(await page.locator('.notice').innerText(), /with a disconnect/);
+  await audit(page, 'stalled-move-folded');
+  await page.getByText('Other choices').click();
+  await page.waitForResponse(/migration/);
+  await page.waitForResponse(/migration/);
   await sees(page, '“Set nudge” with a disconnect');
   assert.match(await page.locator('.notice li').first().innerText(), /^meter-\d+ and others: the device has not registered again[^;]*\.\n/);
   assert.doesNotMatch(await page.locator('main').innerText(), /Time left|berth migrate/);

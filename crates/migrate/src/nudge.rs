@@ -25,7 +25,7 @@ const HISTORY_TTL_MS: u64 = 30 * 86_400_000;
 const REGISTERS_WITHIN_MS: u64 = 10_000;
 
 hindrances! {
-    NUDGE_UNDELIVERED = "the last nudge failed because the device rejected it, or the hub lacks the device";
+    NUDGE_UNDELIVERED = "the last nudge failed because the hub does not find the device";
     NUDGE_REFUSED = "the last nudge failed because the hub refused it";
     NUDGE_UNAUTHORIZED = "the last nudge failed because the hub credential is missing or lacks ServiceConnect; check azure.hub_credentials";
 }
@@ -183,6 +183,14 @@ impl Nudges {
             FailureCause::DeviceOffline => return Some(Err(DEVICE_OFFLINE)),
             FailureCause::DeviceSilent => return Some(Err(NUDGE_UNANSWERED)),
             FailureCause::Undelivered => NUDGE_UNDELIVERED,
+            FailureCause::MethodRejected => {
+                let summary = format!("the last nudge failed because {}", error.problem);
+                let advice = format!(
+                    "check that its firmware has this method, or choose another with `berth migrate nudge {} --method METHOD`",
+                    request.migration
+                );
+                return Some(Err(Hindrance::worded(NUDGE_UNDELIVERED.kind, summary).because(&advice)));
+            }
             FailureCause::Unavailable => {
                 let summary = format!("the last nudge failed because {} is unavailable", hub.name);
                 Hindrance::worded(NUDGE_UNANSWERED.kind, summary)

@@ -254,6 +254,7 @@ impl TrafficSwitcher {
             | AzureApiError::HubRefused(..)
             | AzureApiError::DeviceOffline
             | AzureApiError::DeviceSilent
+            | AzureApiError::MethodRejected(_)
             | AzureApiError::Undelivered(_) => {
                 return self.fail(switch, state, cause.to_string()).await;
             }

@@ -159,8 +159,10 @@ pub enum FailureCause {
     Unavailable,
     /// Azure rejected the request or returned an invalid response. A retry may fail in the same way.
     InvalidResponse,
-    /// The device is missing, or rejected a direct method.
+    /// The hub does not find the device of a direct method.
     Undelivered,
+    /// The device has answered a direct method with an error.
+    MethodRejected,
     /// A direct method has found its device disconnected.
     DeviceOffline,
     /// The hub works, but the device has not answered a direct method.
@@ -200,6 +202,7 @@ impl FailureCause {
             Self::NoHubAccess | Self::HubRefused(_) => "hub_credential",
             Self::Throttled { .. } | Self::BudgetSpent { .. } | Self::Overloaded => "budget_spent",
             Self::Undelivered
+            | Self::MethodRejected
             | Self::DeviceOffline
             | Self::DeviceSilent
             | Self::Permanent

@@ -2,7 +2,7 @@
 
 const INTERVAL_MS = 2000;
 const TIMEOUT_MS = 8000;
-const FOCUSABLE = 'a, button, input, select, [tabindex]';
+const FOCUSABLE = 'a, button, input, select, summary, [tabindex]';
 
 const toggle = /** @type {HTMLElement} */ (document.getElementById('live'));
 const banner = /** @type {HTMLElement} */ (document.getElementById('connection'));
@@ -33,7 +33,7 @@ function identify(control) {
 }
 
 /**
- * Replaces a part's content, and keeps the keyboard focus and the scroll positions of tables.
+ * Replaces a part's content, and keeps the keyboard focus, the scroll positions of tables and the unfolded details.
  * @param {Element} part
  * @param {Element} fresh
  * @returns {void}
@@ -44,9 +44,11 @@ function replace(part, fresh) {
   const isSame = (control) => focused !== null && identify(control) === identify(focused);
   const position = [...part.querySelectorAll(FOCUSABLE)].filter(isSame).findIndex((control) => control === focused);
   const offsets = [...part.querySelectorAll('.scroll')].map((table) => table.scrollLeft);
+  const unfolded = [...part.querySelectorAll('details')].map((details) => details.open);
   received.set(part.id, fresh.innerHTML);
   part.replaceChildren(...fresh.childNodes);
   part.querySelectorAll('.scroll').forEach((table, index) => (table.scrollLeft = offsets[index] ?? 0));
+  part.querySelectorAll('details').forEach((details, index) => (details.open = unfolded[index] ?? details.open));
   if (focused) {
     const successor = [...part.querySelectorAll(FOCUSABLE)].filter(isSame)[position] ?? document.getElementById('main');
     if (successor instanceof HTMLElement) successor.focus({ preventScroll: true });

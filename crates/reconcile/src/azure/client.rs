@@ -260,8 +260,8 @@ impl AzureApi for HttpAzureApi {
                 MethodCall { response_timeout_s: Some(NUDGE_TIMEOUT_SECONDS), ..MethodCall::new(method) };
             match self.hub(hub).await?.invoke(&azure_id, &call).await {
                 Ok(response) if response.status < 400 => Ok(()),
-                Ok(response) => Err(AzureApiError::Undelivered(format!(
-                    "the device answered the method `{method}` with status {}; check that its firmware has this method",
+                Ok(response) => Err(AzureApiError::MethodRejected(format!(
+                    "the device answered the method `{method}` with status {}",
                     response.status
                 ))),
                 Err(AzureError::NotOnline { .. }) => Err(AzureApiError::DeviceOffline),

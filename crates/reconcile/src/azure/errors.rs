@@ -17,9 +17,12 @@ pub enum AzureApiError {
     /// Azure rejected the request, or its response is malformed.
     #[error("unexpected response from Azure: {0}")]
     InvalidResponse(String),
-    /// The hub accepted a direct method, but the device is missing or rejected it.
+    /// The hub does not find the device of a direct method.
     #[error("{0}")]
     Undelivered(String),
+    /// The device has answered a direct method with an error.
+    #[error("{0}")]
+    MethodRejected(String),
     #[error("the device is offline")]
     DeviceOffline,
     #[error("the device did not answer in time")]
@@ -40,9 +43,11 @@ impl AzureApiError {
         match self {
             Self::Throttled { .. } => "throttled",
             Self::Unavailable(_) => "away",
-            Self::InvalidResponse(_) | Self::Undelivered(_) | Self::DeviceOffline | Self::DeviceSilent => {
-                "nonsense"
-            }
+            Self::InvalidResponse(_)
+            | Self::Undelivered(_)
+            | Self::MethodRejected(_)
+            | Self::DeviceOffline
+            | Self::DeviceSilent => "nonsense",
             Self::NoAccess(_) | Self::HubRefused(..) => "no_access",
             Self::Fenced(_) => "fenced",
         }

@@ -194,6 +194,7 @@ impl<'a> Gate<'a> {
             AzureApiError::Unavailable(_) => (FailureCause::Unavailable, FAILURE_DELAY),
             AzureApiError::InvalidResponse(_) => (FailureCause::InvalidResponse, FAILURE_DELAY),
             AzureApiError::Undelivered(_) => (FailureCause::Undelivered, FAILURE_DELAY),
+            AzureApiError::MethodRejected(_) => (FailureCause::MethodRejected, FAILURE_DELAY),
             AzureApiError::DeviceOffline => (FailureCause::DeviceOffline, FAILURE_DELAY),
             AzureApiError::DeviceSilent => (FailureCause::DeviceSilent, FAILURE_DELAY),
             AzureApiError::HubRefused(refusal, _) => (FailureCause::HubRefused(*refusal), FAILURE_DELAY),

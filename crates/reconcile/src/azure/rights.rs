@@ -61,8 +61,8 @@ impl Probes {
 
 pub struct DpsRights {
     pub probes: Probes,
-    /// The hubs that the first enrollments and groups name.
-    pub enrollment_hubs: Vec<String>,
+    /// The hubs that the first enrollments and groups name. The flag is true if that one is enabled.
+    pub named_hubs: Vec<(String, bool)>,
     pub lacks_delete: bool,
 }
 
@@ -75,7 +75,7 @@ pub async fn test_dps_rights(
     let id = id::RegistrationId::new(PROBE_ID)?;
     let mut probes = Probes::default();
     let record = probes.run("RegistrationStatusRead", service.registration(&id)).await;
-    let enrollment_hubs = sample_hubs(&service, &mut probes).await;
+    let named_hubs = sample_hubs(&service, &mut probes).await;
     probes.run("access to enrollment keys", service.attestation(&id)).await;
     let mut lacks_delete = false;
     // Deleting a record that does not exist proves the right, and changes nothing.
@@ -87,7 +87,7 @@ pub async fn test_dps_rights(
             result => _ = probes.run(DELETE_RIGHT, async { result }).await,
         }
     }
-    Ok(DpsRights { probes, enrollment_hubs, lacks_delete })
+    Ok(DpsRights { probes, named_hubs, lacks_delete })
 }
 
 /// Makes one registry read and one twin read. Also returns the host that was called.
@@ -105,19 +105,26 @@ pub async fn test_hub_rights(
 }
 
 /// Returns the hubs that the first enrollments and groups name.
-async fn sample_hubs(service: &dps::Service, probes: &mut Probes) -> Vec<String> {
+async fn sample_hubs(service: &dps::Service, probes: &mut Probes) -> Vec<(String, bool)> {
     let query = |text| Query::new(text).page_items(SAMPLE_ROWS).pages_max(1);
     let mut enrollments = pin!(service.enrollments(query("SELECT * FROM enrollments")));
     let mut groups = pin!(service.groups(query("SELECT * FROM enrollmentGroups")));
     let mut rows = Vec::new();
     if let Some(page) = probes.run("EnrollmentRead", enrollments.try_next()).await.flatten() {
-        rows.extend(page.items.into_iter().map(|row| (row.iot_hubs, row.iot_hub_host_name)));
+        rows.extend(
+            page.items.into_iter().map(|row| (row.iot_hubs, row.iot_hub_host_name, row.provisioning_status)),
+        );
     }
     if let Some(page) = probes.run("EnrollmentRead", groups.try_next()).await.flatten() {
-        rows.extend(page.items.into_iter().map(|row| (row.iot_hubs, row.iot_hub_host_name)));
+        rows.extend(
+            page.items.into_iter().map(|row| (row.iot_hubs, row.iot_hub_host_name, row.provisioning_status)),
+        );
     }
-    let hosts = rows.into_iter().flat_map(|(hubs, legacy)| hubs.into_iter().flatten().chain(legacy));
-    hosts.map(|host| host.to_string()).collect()
+    let hosts = rows.into_iter().flat_map(|(hubs, legacy, status)| {
+        let is_enabled = status != Some(dps::ProvisioningStatus::Disabled);
+        hubs.into_iter().flatten().chain(legacy).map(move |host| (host.to_string(), is_enabled))
+    });
+    hosts.collect()
 }
 
 fn is_denial(error: &AzureError) -> bool {

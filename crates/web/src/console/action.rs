@@ -1,4 +1,7 @@
 //! The page that confirms a change. GET shows a dry run, and POST to the same address applies the change.
+//!
+//! The address has the options of the dry run. The form also sends the options as the page shows them now. If they
+//! differ, the response is their dry run, and nothing changes.
 
 use std::num::NonZeroU32;
 
@@ -12,7 +15,7 @@ use berth_ops::start::{Disconnect, NewMove, Request};
 use berth_proto::v1;
 use http::StatusCode;
 use maud::{Markup, html};
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 use v1::precondition::Condition;
 use v1::set_state_request::Target;
 
@@ -24,7 +27,7 @@ use crate::queries::ListPlanner;
 use crate::rpc::path;
 use crate::{input, queries};
 
-#[derive(Default, Deserialize)]
+#[derive(Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct Query {
     #[serde(rename = "do")]
@@ -45,6 +48,20 @@ pub(super) struct Query {
     pub(super) stragglers: Option<u64>,
 }
 
+impl Query {
+    async fn parse(visit: &Visit, data: &[u8]) -> Result<Self, Problem> {
+        let mut query: Self = input::form(data)?;
+        visit.rpc.expand_field(&mut query.to).await?;
+        // For the other actions, the ID can be a device's.
+        if matches!(query.action.as_str(), "cordon" | "uncordon" | "evacuate") {
+            visit.rpc.expand_field(&mut query.id).await?;
+        }
+        // The field shows a missing number as 0.
+        query.stragglers.take_if(|count| *count == 0);
+        Ok(query)
+    }
+}
+
 /// The fields of the confirmation form.
 #[derive(Clone, Default, Deserialize)]
 #[serde(default)]
@@ -52,7 +69,7 @@ pub(super) struct Change {
     /// The page sets this, so a form that is sent twice is applied once.
     pub(super) request_id: String,
     pub(super) reason: String,
-    #[serde(skip)]
+    /// The button that shows a dry run sets this.
     pub(super) dry_run: bool,
 }
 
@@ -90,17 +107,23 @@ pub(super) fn intended_call(query: &str) -> Option<&'static str> {
 }
 
 pub(super) async fn serve(visit: &Visit) -> Result<View, Problem> {
-    let mut query: Query = visit.query()?;
-    visit.rpc.expand_field(&mut query.to).await?;
-    // For the other actions, the ID can be a device's.
-    if matches!(query.action.as_str(), "cordon" | "uncordon" | "evacuate") {
-        visit.rpc.expand_field(&mut query.id).await?;
+    let mut query = Query::parse(visit, visit.uri.query().unwrap_or_default().as_bytes()).await?;
+    let mut change = Change { dry_run: true, ..Change::default() };
+    let mut is_outdated = false;
+    if let Some(form) = &visit.form {
+        change = input::form(&form.data)?;
+        let shown = Query::parse(visit, &form.data).await?;
+        // A form without options does not repeat the action.
+        if !shown.action.is_empty() && shown != query {
+            is_outdated = !change.dry_run;
+            change.dry_run = true;
+            query = shown;
+        }
+        if change.dry_run {
+            change.request_id.clear();
+        }
     }
-    let change = match &visit.form {
-        Some(form) => input::form(&form.data)?,
-        None => Change { dry_run: true, ..Change::default() },
-    };
-    let proposal = match query.action.as_str() {
+    let proposal = match query.action.clone().as_str() {
         "cordon" => set_state(visit, &query, change.clone(), v1::AcceptState::Cordoned, "Cordon").await?,
         "uncordon" => set_state(visit, &query, change.clone(), v1::AcceptState::Active, "Uncordon").await?,
         "evacuate" => Box::pin(evacuate(visit, &query, change.clone())).await?,
@@ -110,53 +133,62 @@ pub(super) async fn serve(visit: &Visit) -> Result<View, Problem> {
         "enforce" => resolve(visit, &query, change.clone(), v1::DriftResolution::Enforce, "Enforce").await,
         "dismiss" => resolve(visit, &query, change.clone(), v1::DriftResolution::Dismiss, "Dismiss").await,
         "sweep" => sweep(visit, change.clone()).await,
-        other => {
-            Box::pin(migration_action::propose(visit, &query, change.clone())).await?.ok_or_else(|| {
+        other => Box::pin(migration_action::propose(visit, &mut query, change.clone())).await?.ok_or_else(
+            || {
                 Problem::new(
                     StatusCode::NOT_FOUND,
                     "PATH_UNKNOWN",
                     format!("the console has no action `{other}`"),
                 )
-            })?
-        }
+            },
+        )?,
     };
     if let (false, Some(Ok(Done { next: Some(next), .. }))) = (change.dry_run, &proposal.result) {
         return Ok(View::Redirect(next.clone()));
     }
     let problem = proposal.result.as_ref().and_then(|result| result.as_ref().err());
-    if let Some(problem) = problem {
+    if let Some(problem) = problem.filter(|_| !change.dry_run) {
         visit.rpc.fail(problem.clone()).await;
     }
-    Ok(View::still(&proposal.title, page(&proposal, &query, &change), problem))
+    Ok(View::still(&proposal.title, page(&proposal, &query, &change, is_outdated), problem))
 }
 
-fn page(proposal: &Proposal, query: &Query, change: &Change) -> Markup {
+fn page(proposal: &Proposal, query: &Query, change: &Change, is_outdated: bool) -> Markup {
+    let address = format!("action?{}", serde_html_form::to_string(query).unwrap_or_default());
+    let class = if proposal.is_dangerous { "danger solid" } else { "primary" };
+    let confirmation = confirmation(change, html! {}, (proposal.button, class), &proposal.back);
     html! {
         (heading(Some(("Back", &proposal.back)), &proposal.title, html! {}, html! {}))
-        div.narrow {
+        form.narrow method="post" action=(address) {
+            @if is_outdated { (outdated_notice()) }
             @if let Some(options) = &proposal.options {
-                (card("Options", html! { form.body action="action" {
+                (card("Options", html! { div.body {
                     input type="hidden" name="do" value=(query.action);
                     input type="hidden" name="id" value=(query.id);
                     input type="hidden" name="seen" value=(query.seen);
                     (options)
-                    button { "Show the dry run" }
+                    button name="dry_run" value="true" { "Show the dry run" }
                 } }))
             }
             @match &proposal.result {
                 None => {}
                 Some(Ok(done)) if change.dry_run => {
                     (card("Dry run", html! { div.body { (done.effect) p.muted { "Nothing has changed yet." } } }))
-                    (confirmation(proposal, change))
+                    (confirmation)
                 }
                 Some(Ok(done)) => (card("Result", html! { div.body { (done.effect) a.button href=(proposal.back) { "Back" } } })),
                 Some(Err(problem)) => {
                     (widgets::problem(if change.dry_run { "This change would fail" } else { "The change failed" }, problem))
-                    @if !change.dry_run && can_resend(problem) { (confirmation(proposal, change)) }
+                    @if !change.dry_run && can_resend(problem) { (confirmation) }
                 }
             }
         }
     }
+}
+
+pub(super) fn outdated_notice() -> Markup {
+    let text = html! { p { "Nothing was applied. Review the new dry run, and confirm it." } };
+    html! { div role="alert" { (widgets::notice(Tone::Warning, "The options have changed", text)) } }
 }
 
 /// Returns true if sending the form again can help. It keeps its request ID, because the outcome may be unknown.
@@ -164,23 +196,24 @@ pub(super) fn can_resend(problem: &Problem) -> bool {
     problem.status().is_server_error() || problem.extra.fields.iter().any(|entry| entry.field == "reason")
 }
 
-fn confirmation(proposal: &Proposal, change: &Change) -> Markup {
-    let class = if proposal.is_dangerous { "danger solid" } else { "primary" };
-    card(
-        "Confirm",
-        html! { form.body method="post" { (confirm_fields(change, proposal.button, class, &proposal.back)) } },
-    )
-}
-
-/// The reason, the request ID and the buttons of a form that applies a change.
-pub(super) fn confirm_fields(change: &Change, button: &str, class: &str, back: &str) -> Markup {
+/// The part of a form that applies a change: any consent, the reason, the request ID and the buttons.
+pub(super) fn confirmation(
+    change: &Change,
+    consent: Markup,
+    (button, class): (&str, &str),
+    back: &str,
+) -> Markup {
     let request_id =
         berth_json::format::text(&change.request_id).unwrap_or_else(|| uuid::Uuid::now_v7().to_string());
-    html! {
-        input type="hidden" name="request_id" value=(request_id);
-        (widgets::field("reason", "Reason", &change.reason, "The audit log records it with your name."))
-        div.actions { button class=(class) { (button) } a.button href=(back) { "Go back" } }
-    }
+    card(
+        "Confirm",
+        html! { div.body {
+            (consent)
+            input type="hidden" name="request_id" value=(request_id);
+            (widgets::field("reason", "Reason", &change.reason, "The audit log records it with your name."))
+            div.actions { button class=(class) { (button) } a.button href=(back) { "Go back" } }
+        } },
+    )
 }
 
 fn place_link(place: &Place) -> String {

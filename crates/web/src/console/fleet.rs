@@ -60,12 +60,13 @@ pub(super) async fn overview(visit: &Visit) -> Result<View, Problem> {
     let request = v1::ListMigrationsRequest {
         open: true,
         page_token: NEWEST_FIRST.to_owned(),
-        page_size: HIGHLIGHTS_MAX as u32,
+        page_size: PAGE_SIZE,
         consistency: visit.consistency(),
         ..Default::default()
     };
     let active = visit.rpc.call(request).await?.migrations;
-    let migration_table = migrations::table_of(visit, &active).await;
+    let observed = migrations::observe(visit, &active).await;
+    let migration_table = migrations::table_of(&observed[..observed.len().min(HIGHLIGHTS_MAX)]);
     let revision = places.header.as_ref().map_or(0, |header| header.revision);
     let changes = match timeline::is_shown(visit, revision) {
         true => timeline::unchanged(),
@@ -84,6 +85,7 @@ pub(super) async fn overview(visit: &Visit) -> Result<View, Problem> {
     let content = html! {
         (heading(None, "Fleet", html! {}, actions))
         (widgets::staleness(visit, places.header.as_ref()))
+        (migrations::blocked_banner(visit, &observed, HIGHLIGHTS_MAX))
         (widgets::conditions(&status.conditions, HIGHLIGHTS_MAX))
         (warnings)
         dl.stats {
@@ -284,7 +286,7 @@ pub(super) async fn place(visit: &Visit, kind: v1::TopologyKind) -> Result<View,
         false => None,
     };
     let active = migrations_of(visit, usage, &places.hubs).await?;
-    let migration_table = migrations::table_of(visit, &active).await;
+    let migration_table = migrations::table_of(&migrations::observe(visit, &active).await);
     let or_unlimited = |limit: Option<u64>| limit.map_or("Unlimited".to_owned(), count);
     let content = html! {
         (heading(Some(("Fleet", "./")), &usage.name, details, actions))

@@ -78,23 +78,25 @@ pub(super) async fn show(visit: &Visit) -> Result<View, Problem> {
     let actions = html! { @if visit.can_operate() { (migration_action::buttons(&migration)) } };
     let member_list =
         |tab: &str, label: &str| html! { a href=(link("members", &[("id", id), ("show", tab)])) { (label) } };
-    let banner = |tone, title, mut messages: Vec<String>| {
-        if visit.can_operate() {
-            messages.iter_mut().for_each(|text| *text = migration_action::name_buttons(&migration, text));
-        }
-        widgets::messages(tone, title, &messages)
+    let with_buttons = |texts: Vec<String>| {
+        format::each(&texts, |text| migration_action::name_buttons(visit, &migration, text))
     };
-    let standstill_banner = standstill.clone().map(|Standstill { stalled, text, choices }| {
-        if stalled {
-            // The banner of a blocker has the cause.
-            let causes = if blocker.is_none() { main_reasons(&waiting) } else { Vec::new() };
-            banner(Tone::Warning, "Stalled", [causes, vec![text], choices].concat())
-        } else if visit.can_operate() && awaited_command(&migration).is_some() {
+    let banner = |tone, title, messages| widgets::messages(tone, title, &with_buttons(messages));
+    let standstill_banner = standstill.clone().map(|Standstill { stalled, text, mut choices }| {
+        let is_awaited = awaited_command(&migration).is_some();
+        let (tone, title) = if stalled { (Tone::Warning, "Stalled") } else { (Tone::Neutral, "Waiting") };
+        // The banner of a blocker has the cause.
+        let mut lines = if stalled && blocker.is_none() { main_reasons(&waiting) } else { Vec::new() };
+        lines.push(text);
+        if is_awaited && visit.can_operate() {
             // These choices would only list the buttons.
-            banner(Tone::Neutral, "Waiting", vec![text])
-        } else {
-            banner(Tone::Neutral, "Waiting", [vec![text], choices].concat())
+            choices.clear();
+        } else if !is_awaited && !stalled {
+            // The last choice releases the next wave.
+            choices.reverse();
         }
+        lines.extend(choices.drain(..choices.len().min(1)));
+        widgets::advice(tone, title, &with_buttons(lines), &with_buttons(choices))
     });
     let content = html! {
         (heading(Some(("Migrations", "migrations")), title(&migration), details, actions))

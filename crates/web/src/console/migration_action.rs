@@ -1,5 +1,7 @@
 //! The buttons of a migration, and what each of them does.
 
+use std::num::NonZeroU32;
+
 use berth_json::format::text;
 use berth_json::migration::{is_cut_over, is_listed, number, wave_members};
 use berth_json::next_steps::{can_follow, pending_members, should_follow, uncordon_command};
@@ -56,15 +58,16 @@ fn has_button(migration: &v1::Migration, verb: Verb) -> bool {
     }
 }
 
-/// Replaces each command of a message with the name of the button that does the same.
-pub(super) fn name_buttons(migration: &v1::Migration, message: &str) -> String {
+/// Replaces each command of a message with the name of the button that does the same, if the caller has buttons.
+pub(super) fn name_buttons(visit: &Visit, migration: &v1::Migration, message: &str) -> String {
     let button = |command: &str| {
         let ["berth", "migrate", name, no, ref flags @ ..] = Vec::from_iter(command.split(' '))[..] else {
             return None;
         };
         let (verb, _, label, ..) = VERBS.into_iter().find(|(_, known, ..)| *known == name)?;
         let option = if flags.contains(&"--disconnect") { " with a disconnect" } else { "" };
-        (no == number(&migration.name) && has_button(migration, verb)).then(|| format!("“{label}”{option}"))
+        (visit.can_operate() && no == number(&migration.name) && has_button(migration, verb))
+            .then(|| format!("“{label}”{option}"))
     };
     let mut named = message.to_owned();
     for command in message.split('`').skip(1).step_by(2) {
@@ -87,7 +90,7 @@ pub(super) fn buttons(migration: &v1::Migration) -> Markup {
 /// Returns `None` if the query names no migration verb.
 pub(super) async fn propose(
     visit: &Visit,
-    query: &Query,
+    query: &mut Query,
     change: Change,
 ) -> Result<Option<Proposal>, Problem> {
     let Some((verb, _, label, class, _)) = VERBS.into_iter().find(|(_, name, ..)| *name == query.action)
@@ -95,6 +98,11 @@ pub(super) async fn propose(
         return Ok(None);
     };
     let migration = migration::read(visit).await?;
+    if verb == Verb::Unspecified && is_first_view(visit)? {
+        let ramp = migration.spec.as_ref().and_then(|spec| spec.ramp.clone()).unwrap_or_default();
+        (query.nudge, query.nudge_property) = (ramp.nudge_method, ramp.nudge_property);
+        query.disconnect = NonZeroU32::new(migration.disconnect_seconds);
+    }
     let (action, mut effect, options) = describe(verb, &migration, query);
     let back = migration_link(&migration.name);
     let run = async {
@@ -116,6 +124,14 @@ pub(super) async fn propose(
     let result = Some(run.await);
     let title = format!("{label}: {}", migration::title(&migration));
     Ok(Some(Proposal { title, button: label, is_dangerous: class == "danger", back, options, result }))
+}
+
+/// Returns true if the address names no nudge. Empty values name one: they turn nudges off.
+fn is_first_view(visit: &Visit) -> Result<bool, Problem> {
+    let pairs: Vec<(String, String)> = visit.query()?;
+    let has_nudge =
+        pairs.iter().any(|(key, _)| matches!(key.as_str(), "nudge" | "nudge_property" | "disconnect"));
+    Ok(visit.form.is_none() && !has_nudge)
 }
 
 /// Shows the risks of an action that moves devices.
@@ -178,7 +194,8 @@ fn describe(
             let effect = match nudge == NudgeInput::default() {
                 true => "Berth stops nudging. Choose an option above to set a nudge.".to_owned(),
                 false => format!(
-                    "Berth nudges the members that have not moved: now {}.",
+                    "Berth uses {} to nudge the members that have not moved: now {}.",
+                    describe_nudge(&nudge),
                     count(pending_members(migration))
                 ),
             };
@@ -269,4 +286,12 @@ fn describe(
         html! { p { (effect) } @if keeps_cordon { p { "The source stays cordoned until you uncordon it." } } },
         options,
     )
+}
+
+fn describe_nudge(nudge: &NudgeInput) -> String {
+    match (&nudge.method, &nudge.property) {
+        (Some(method), _) => format!("the method “{method}”"),
+        (_, Some(property)) => format!("the property “{property}”"),
+        _ => format!("a disconnect of {} s", nudge.disconnect_seconds.map_or(0, NonZeroU32::get)),
+    }
 }

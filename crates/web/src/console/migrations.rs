@@ -5,6 +5,7 @@ use berth_json::format::each;
 use berth_json::migration::{is_running, number, phase_start};
 use berth_json::names;
 use berth_json::progress::{Progress, Returns};
+use berth_json::risk::Risk;
 use berth_json::standstill::is_stalled;
 use berth_json::waiting::{Reason, blocker};
 use berth_proto::convert::NEWEST_FIRST;
@@ -15,6 +16,7 @@ use serde::Deserialize;
 use v1::{MemberOutcome, MemberPhase, MigrationPhase as Phase};
 
 use super::migration::{self, route, title};
+use super::migration_action::name_buttons;
 use super::text::{count, counted, link, percent, words};
 use super::widgets::{
     self, Row, Tone, badge, card, empty, heading, migration_link, object, phase_badge, row, table,
@@ -46,7 +48,7 @@ pub(super) async fn list(visit: &Visit) -> Result<View, Problem> {
         .rpc
         .call(v1::ListMigrationsRequest { page_size: PAGE_SIZE, page_token, open, ..Default::default() })
         .await?;
-    let migration_table = table_of(visit, &page.migrations).await;
+    let migration_table = table_of(&observe(visit, &page.migrations).await);
     let create =
         html! { @if visit.can_operate() { a.button.primary href="new-migration" { "New migration" } } };
     let tabs = [
@@ -70,18 +72,44 @@ pub(super) async fn list(visit: &Visit) -> Result<View, Problem> {
     Ok(View::live("Migrations", content))
 }
 
-pub(super) async fn table_of(visit: &Visit, migrations: &[v1::Migration]) -> Markup {
-    let rows = join_all(migrations.iter().map(|entry| migration_row(visit, entry))).await;
-    let columns = ["Migration", "Phase", "Source and target", "Confirmed by Azure", "#Lookups switched"];
-    table("Migration list", &columns, rows)
+/// A migration, with what the leader has seen of it.
+pub(super) struct Observed<'a> {
+    entry: &'a v1::Migration,
+    observed: v1::GetObservationsResponse,
+    blocker: Option<Risk>,
 }
 
-async fn migration_row(visit: &Visit, entry: &v1::Migration) -> Row {
-    let (observed, waiting) = if is_running(entry) && !visit.is_cut_off() {
-        queries::observe_migration(&visit.rpc, entry).await
-    } else {
-        Default::default()
-    };
+pub(super) async fn observe<'a>(visit: &Visit, migrations: &'a [v1::Migration]) -> Vec<Observed<'a>> {
+    let reads = migrations.iter().map(async |entry| {
+        let (observed, waiting) = if is_running(entry) && !visit.is_cut_off() {
+            queries::observe_migration(&visit.rpc, entry).await
+        } else {
+            Default::default()
+        };
+        Observed { entry, blocker: blocker(&observed, &waiting), observed }
+    });
+    join_all(reads).await
+}
+
+/// Shows the cause and the next step of at most `limit` blocked migrations.
+pub(super) fn blocked_banner(visit: &Visit, migrations: &[Observed<'_>], limit: usize) -> Markup {
+    let blocked =
+        Vec::from_iter(migrations.iter().filter_map(|seen| Some((seen.entry, seen.blocker.as_ref()?))));
+    html! { @if !blocked.is_empty() { (widgets::notice(Tone::Bad, "Blocked", html! { ul {
+        @for (entry, blocker) in blocked.iter().take(limit) { li {
+            a href=(migration_link(&entry.name)) { (title(entry)) } " cannot proceed. "
+            (widgets::explanation(&name_buttons(visit, entry, &blocker.text)))
+        } }
+        @if blocked.len() > limit { li { a href="migrations" { (blocked.len() - limit) " more" } } }
+    } })) } }
+}
+
+pub(super) fn table_of(migrations: &[Observed<'_>]) -> Markup {
+    let columns = ["Migration", "Phase", "Source and target", "Confirmed by Azure", "#Lookups switched"];
+    table("Migration list", &columns, migrations.iter().map(migration_row).collect())
+}
+
+fn migration_row(Observed { entry, observed, blocker }: &Observed<'_>) -> Row {
     let progress = Progress::of(entry);
     let time =
         |change: Option<&v1::MigrationPhaseChange>| widgets::time(change.and_then(|change| change.time));
@@ -90,8 +118,8 @@ async fn migration_row(visit: &Visit, entry: &v1::Migration) -> Row {
         &html! { a href=(migration_link(&entry.name)) { (title(entry)) } small { "Created " (time(entry.history.first())) } },
         &html! {
             (phase_badge(entry))
-            @if blocker(&observed, &waiting).is_some() { " " (badge(Tone::Bad, "Blocked")) }
-            @if is_stalled(entry, &observed) { " " (badge(Tone::Warning, "Stalled")) }
+            @if blocker.is_some() { " " (badge(Tone::Bad, "Blocked")) }
+            @if is_stalled(entry, observed) { " " (badge(Tone::Warning, "Stalled")) }
             @if phase_start.is_some() { small { (time(phase_start)) } }
         },
         &route(entry),

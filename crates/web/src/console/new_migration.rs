@@ -12,7 +12,7 @@ use berth_proto::v1;
 use maud::{Markup, html};
 use serde::{Deserialize, Serialize};
 
-use super::action::{Change, can_resend, confirm_fields, disconnect_field};
+use super::action::{Change, can_resend, confirmation, disconnect_field, outdated_notice};
 use super::widgets::{
     self, card, checkbox, empty, field, heading, migration_link, parse_place, place_select,
 };
@@ -37,27 +37,44 @@ struct Form {
     disconnect: String,
     cordon_source: bool,
     automatic: bool,
-    /// Only the form that creates the migration has this.
+}
+
+/// The fields that a form gains with its plan.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Planned {
     plan_token: String,
+    /// The [`Form::digest`] of the planned values. A form without it has no other values.
+    planned: Option<u64>,
     /// The field keeps its released name.
-    #[serde(skip_serializing, rename = "drop_telemetry")]
+    #[serde(rename = "drop_telemetry")]
     accepts_risks: bool,
 }
 
+impl Planned {
+    fn is_outdated(&self, form: &Form) -> bool {
+        self.planned.is_some_and(|digest| digest != form.digest())
+    }
+}
+
 impl Form {
+    fn digest(&self) -> u64 {
+        xxhash_rust::xxh3::xxh3_64(&serde_json::to_vec(self).unwrap_or_default())
+    }
+
     fn ids(&self) -> Vec<String> {
         // IDs may contain commas.
         self.device_ids.split_whitespace().map(str::to_owned).collect()
     }
 
-    fn new_move(&self, change: &Change) -> Result<NewMove, Problem> {
+    fn new_move(&self, change: &Change, plan_token: &str) -> Result<NewMove, Problem> {
         let request = v1::CreateMigrationRequest {
             request_id: change.request_id.clone(),
             reason: change.reason.clone(),
             validate_only: false,
             display_name: self.name.trim().to_owned(),
             spec: Some(self.spec()?),
-            plan_token: self.plan_token.clone(),
+            plan_token: plan_token.to_owned(),
         };
         Ok(NewMove { request: Request::Create(Box::new(request)), disconnect: self.disconnect()? })
     }
@@ -74,7 +91,7 @@ impl Form {
     async fn plan(&self, visit: &Visit) -> Result<(Plan, Review), Problem> {
         let ids = self.ids();
         let planner = ListPlanner { rpc: &visit.rpc, ids: (!ids.is_empty()).then_some(&ids) };
-        let planned = self.new_move(&Change::default())?.plan(&planner).await;
+        let planned = self.new_move(&Change::default(), "")?.plan(&planner).await;
         let review = Review::of_plan(&planned);
         Ok((planner.describe(&planned?).await?, review))
     }
@@ -83,7 +100,7 @@ impl Form {
     async fn needs_consent(&self, visit: &Visit) -> Result<bool, Problem> {
         let ids = self.ids();
         let planner = ListPlanner { rpc: &visit.rpc, ids: (!ids.is_empty()).then_some(&ids) };
-        let planned = self.new_move(&Change::default())?.plan(&planner).await;
+        let planned = self.new_move(&Change::default(), "")?.plan(&planner).await;
         Ok(Review::of_plan(&planned).needs_consent())
     }
 
@@ -130,21 +147,28 @@ impl Form {
     }
 }
 
-/// Returns true if a submitted form creates the migration. Otherwise it asks for a plan.
-pub(super) fn creates(form: &[u8]) -> bool {
-    input::form::<Form>(form).is_ok_and(|form| !form.plan_token.is_empty())
+fn parse(body: &[u8]) -> Result<(Form, Planned, Change), Problem> {
+    Ok((input::form(body)?, input::form(body)?, input::form(body)?))
+}
+
+/// Returns true if a submitted form creates the migration. Otherwise it asks for a plan, or needs a new one.
+pub(super) fn creates(body: &[u8]) -> bool {
+    parse(body).is_ok_and(|(form, shown, change)| {
+        !shown.plan_token.is_empty() && !change.dry_run && !shown.is_outdated(&form)
+    })
 }
 
 pub(super) async fn serve(visit: &Visit) -> Result<View, Problem> {
-    let (mut form, mut change): (Form, Change) = match &visit.form {
-        Some(body) => (input::form(&body.data)?, input::form(&body.data)?),
-        None => (visit.query()?, Change::default()),
+    let (mut form, mut shown, mut change) = match &visit.form {
+        Some(body) => parse(&body.data)?,
+        None => (visit.query()?, Planned::default(), Change::default()),
     };
+    let is_outdated = !change.dry_run && shown.is_outdated(&form);
     visit.rpc.expand_field(&mut form.from).await?;
     visit.rpc.expand_field(&mut form.to).await?;
     let mut failure = None;
-    if visit.form.is_some() && !form.plan_token.is_empty() {
-        match Box::pin(create(visit, &form, &change)).await {
+    if visit.form.as_ref().is_some_and(|body| creates(&body.data)) {
+        match Box::pin(create(visit, &form, &shown, &change)).await {
             Ok(name) => return Ok(View::Redirect(migration_link(&name))),
             Err(problem) => failure = Some(visit.rpc.fail(problem).await),
         }
@@ -156,7 +180,7 @@ pub(super) async fn serve(visit: &Visit) -> Result<View, Problem> {
     // A retry must repeat the first request exactly. Any other request needs a new ID.
     if !failure.as_ref().is_some_and(can_resend) {
         change.request_id.clear();
-        form.plan_token = match &planned {
+        shown.plan_token = match &planned {
             Some(Ok((plan, _))) => plan.plan_token.clone().unwrap_or_default(),
             _ => String::new(),
         };
@@ -164,16 +188,17 @@ pub(super) async fn serve(visit: &Visit) -> Result<View, Problem> {
     let places = queries::capacity(&visit.rpc, "").await?;
     let content = html! {
         (heading(Some(("Migrations", "migrations")), "New migration", html! {}, html! {}))
-        div.columns.form-first {
+        form.columns.form-first method="post" action="new-migration#plan" {
             (card("Specification", fields(&form, &places)))
             div #plan {
+                @if is_outdated { (outdated_notice()) }
                 @if let Some(problem) = &failure { (widgets::problem("The change failed", problem)) }
                 @match &planned {
                     None => (card("Plan", empty("No plan yet", html! {
                         p { "The plan is a dry run. It shows the members, conflicts, capacity and duration." }
                     }))),
                     Some(Err(problem)) => (widgets::problem("The migration cannot be planned", problem)),
-                    Some(Ok((plan, review))) => (result(visit, plan, review, &form, &change)),
+                    Some(Ok((plan, review))) => (result(visit, (plan, review), &form, &shown.plan_token, &change)),
                 }
             }
         }
@@ -183,15 +208,15 @@ pub(super) async fn serve(visit: &Visit) -> Result<View, Problem> {
 }
 
 /// Returns the name of the new migration. Listed devices are staged, except those that the plan showed as excluded.
-async fn create(visit: &Visit, form: &Form, change: &Change) -> Result<String, Problem> {
-    if !form.accepts_risks && form.needs_consent(visit).await? {
+async fn create(visit: &Visit, form: &Form, shown: &Planned, change: &Change) -> Result<String, Problem> {
+    if !shown.accepts_risks && form.needs_consent(visit).await? {
         return Err(Problem::invalid(
             "plan",
             "the move can cut devices off or lose data; remove the cause, or accept the risks below",
         ));
     }
     let Change { request_id, reason, .. } = change.clone();
-    let outcome = form.new_move(change)?.create(&visit.rpc, false).await?;
+    let outcome = form.new_move(change, &shown.plan_token)?.create(&visit.rpc, false).await?;
     let migration = outcome.migration.ok_or_else(Problem::incomplete)?;
     if accepts_members(&migration) && !form.ids().is_empty() {
         let (name, on_error) = (migration.name.clone(), v1::OnError::Continue.into());
@@ -203,7 +228,7 @@ async fn create(visit: &Visit, form: &Form, change: &Change) -> Result<String, P
 }
 
 fn fields(form: &Form, places: &v1::GetCapacityResponse) -> Markup {
-    html! { form.body method="post" action="new-migration#plan" {
+    html! { div.body {
         (field("name", "Name", &form.name, ""))
         fieldset {
             legend { "Devices" }
@@ -233,23 +258,26 @@ fn fields(form: &Form, places: &v1::GetCapacityResponse) -> Markup {
             (checkbox("cordon_source", "Cordon the source", form.cordon_source))
             (checkbox("automatic", "Stage, start and complete automatically", form.automatic))
         }
-        button.primary { "Show the plan" }
+        button.primary name="dry_run" value="true" { "Show the plan" }
     } }
 }
 
-fn result(visit: &Visit, planned: &Plan, review: &Review, form: &Form, change: &Change) -> Markup {
-    let values = serde_json::to_value(form).unwrap_or_default();
+fn result(
+    visit: &Visit,
+    (plan, review): (&Plan, &Review),
+    form: &Form,
+    plan_token: &str,
+    change: &Change,
+) -> Markup {
+    let consent = html! {
+        @if review.needs_consent() { (checkbox("drop_telemetry", "Move the devices despite the effects above", false)) }
+    };
     html! {
-        (card("Plan", html! { div.body { (plan::show(planned)) p.muted { "Nothing has changed yet." } } }))
-        @if visit.can_operate() && !form.plan_token.is_empty() && planned.obstacles.is_empty() {
-            (card("Confirm", html! { form.body method="post" action="new-migration#plan" {
-                // These are the planned values. Later edits in the other form do not change them.
-                @for (name, value) in values.as_object().into_iter().flatten() {
-                    input type="hidden" name=(name) value=(value.as_str().map_or_else(|| value.to_string(), str::to_owned));
-                }
-                @if review.needs_consent() { (checkbox("drop_telemetry", "Move the devices despite the effects above", false)) }
-                (confirm_fields(change, "Create the migration", "primary", "migrations"))
-            } }))
+        (card("Plan", html! { div.body { (plan::show(plan)) p.muted { "Nothing has changed yet." } } }))
+        @if visit.can_operate() && !plan_token.is_empty() && plan.obstacles.is_empty() {
+            input type="hidden" name="plan_token" value=(plan_token);
+            input type="hidden" name="planned" value=(form.digest());
+            (confirmation(change, consent, ("Create the migration", "primary"), "migrations"))
         }
     }
 }

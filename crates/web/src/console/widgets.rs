@@ -190,11 +190,24 @@ fn subject_link(condition: &v1::Condition) -> Markup {
 
 /// Shows related messages in one notice.
 pub(super) fn messages(tone: Tone, title: &str, messages: &[String]) -> Markup {
-    html! { @if !messages.is_empty() { (notice(tone, title, html! { ul { @for text in messages { li { (explanation(text)) } } } })) } }
+    html! { @if !messages.is_empty() { (advice(tone, title, messages, &[])) } }
+}
+
+/// Like [`messages`], with further choices folded away.
+pub(super) fn advice(tone: Tone, title: &str, messages: &[String], choices: &[String]) -> Markup {
+    let items = |texts: &[String]| html! { @for text in texts { li { (explanation(text)) } } };
+    notice(
+        tone,
+        title,
+        html! { ul {
+            (items(messages))
+            @if !choices.is_empty() { li { details { summary { "Other choices" } ul { (items(choices)) } } } }
+        } },
+    )
 }
 
 /// Renders the cause of a message as one sentence, and the rest below it.
-fn explanation(text: &str) -> Markup {
+pub(super) fn explanation(text: &str) -> Markup {
     let (cause, rest) = split_cause(text);
     html! { (message(cause)) @if !rest.is_empty() { " " span.rest { (message(rest)) } } }
 }
