@@ -19,6 +19,7 @@ mod restored;
 mod retry;
 pub mod run;
 pub mod silent;
+mod stragglers;
 pub mod stranded;
 mod suspects;
 mod trust;

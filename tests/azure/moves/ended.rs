@@ -130,3 +130,36 @@ async fn console_pages_from_the_newest_migration() {
     assert_eq!(bed.first_migration().await.name, "migrations/1");
     bed.stop().await;
 }
+
+/// Ends one move of 60 sleeping devices, and restarts the leader.
+async fn sixty_stragglers(flags: &str) -> AzureBed {
+    let bed = AzureBed::with_individuals(60).await;
+    bed.berth(&format!("migrate create --from {A} --to {B} --automatic {flags}")).await;
+    bed.pass_minutes(2, 2).await;
+    bed.berth("migrate complete 1 --stragglers 60").await;
+    bed.reach(v1::MigrationPhase::Completed).await;
+    bed.restart().await
+}
+
+#[tokio::test]
+async fn new_leader_confirms_a_switched_straggler_before_its_turn() {
+    let bed = sixty_stragglers("--cut-over").await;
+    bed.place_all(&Vec::from_iter(units(60).into_iter().step_by(6)), B).await;
+    // The target's registry confirms only eight at once.
+    bed.within(1, async || bed.first_migration().await.unreachable <= 53).await;
+    bed.within(2, async || bed.first_migration().await.unreachable == 50).await;
+    bed.stop().await;
+}
+
+#[tokio::test]
+async fn sweep_lists_waiting_stragglers_without_reads_and_repairs_arrived_ones() {
+    for (flags, class) in [("", v1::DriftClass::Enrollment), ("--cut-over", v1::DriftClass::Pending)] {
+        let bed = sixty_stragglers(flags).await;
+        let arrived = Vec::from_iter(units(60).into_iter().step_by(12));
+        bed.place_all(&arrived, B).await;
+        let sweep = bed.finish_sweep().await;
+        let found = Vec::from_iter(sweep.found.iter().map(|found| (found.class(), found.count)));
+        assert!(found == [(class, 55)] && sweep.verified <= 20 && bed.are_at(&arrived, Some(B)), "{sweep:?}");
+        bed.stop().await;
+    }
+}

@@ -1,9 +1,9 @@
 //! Lists one DPS instance or hub page by page, and verifies suspects in batches along the way.
 
 use berth_core::reconcile::{
-    Drift, DriftClass, EnrollmentVerdict, ObservedIdentity, ObservedRegistration, judge_retired_in_group,
+    DriftClass, EnrollmentVerdict, ObservedIdentity, ObservedRegistration, judge_retired_in_group,
 };
-use berth_core::{DeviceId, EvidenceSource, Hub, Mapping, RegistrationId, RepairRule, Scope, Status};
+use berth_core::{DeviceId, EvidenceSource, Hub, RegistrationId, Scope, Status};
 use berth_store::machine::Snapshot;
 use futures_util::TryFutureExt;
 
@@ -18,7 +18,6 @@ use crate::azure::gate::Priority;
 use crate::azure::listing::{EnrollmentRow, GroupRow, Listing};
 use crate::azure::pages::Pages;
 use crate::ids::pass::EnrollmentPass;
-use crate::node::directory::is_awaited_at;
 use crate::outcome::FailureCause;
 use crate::term::drift::list::DriftAspect;
 use crate::term::enrolled_ids::EnrolledIds;
@@ -62,7 +61,10 @@ impl SweepRun {
                 self.unscoped.lock().defer(hub.no, &row);
                 let is_deferred = mapping.is_none() && self.unknown.lock().defer(hub.no, &row);
                 if !is_deferred {
-                    progress.suspects.extend(compare_identity(hub.no, &row, mapping.as_ref()));
+                    let suspect = compare_identity(hub.no, &row, mapping.as_ref());
+                    progress
+                        .suspects
+                        .extend(suspect.filter(|suspect| !self.defer_switched(&snapshot, suspect)));
                 }
             }
             self.finish_page(&mut progress, page.next.is_none()).await?;
@@ -144,45 +146,21 @@ impl SweepRun {
                 let Some(mapping) = mapping.filter(|mapping| mapping.scope == Some(scope.no)) else {
                     continue;
                 };
-                match compare_enrolled_hub(snapshot.topology(), &row, &mapping) {
-                    EnrollmentVerdict::Agrees => {}
-                    EnrollmentVerdict::Drift(drift)
-                        if scope.repair != RepairRule::Enforce
-                            && self.lists_arrival(&snapshot, (&row.device, &mapping), &drift).await =>
-                    {
-                        let listed = self.term.drifts.update(
-                            &row.device,
-                            DriftAspect::EnrolledHub,
-                            Some(drift),
-                            Some(scope.no),
-                        );
-                        self.count(&row.device, None, &listed);
+                let verdict = compare_enrolled_hub(snapshot.topology(), &row, &mapping);
+                let suspect = Suspect::EnrolledElsewhere(row.device);
+                let needs_read = match verdict {
+                    EnrollmentVerdict::Agrees => false,
+                    EnrollmentVerdict::Drift(drift) => {
+                        !self.defer_redirected(&snapshot, &suspect, &mapping, drift)
                     }
-                    _ => progress.suspects.push(Suspect::EnrolledElsewhere(row.device)),
-                }
+                    EnrollmentVerdict::VerifyRegistration => true,
+                };
+                progress.suspects.extend(needs_read.then_some(suspect));
             }
             self.finish_page(progress, page.next.is_none()).await?;
         }
         self.term.set_enrolled(scope.no, enrolled);
         Ok(())
-    }
-
-    /// Returns true for a straggler whose enrollment names a hub that this sweep lists. That listing shows its arrival.
-    ///
-    /// Such an enrollment stays redirected until the device returns. A read of each would slow every sweep for years.
-    async fn lists_arrival(
-        &self,
-        snapshot: &Snapshot,
-        (device, mapping): (&DeviceId, &Mapping),
-        drift: &Drift,
-    ) -> bool {
-        let Some(hub) = drift.theirs.hub.as_ref().and_then(|name| snapshot.topology().resolve_hub(name))
-        else {
-            return false;
-        };
-        self.targets.contains(&SweepTarget::Hub(hub.no))
-            && is_awaited_at(snapshot, device, mapping, hub.no)
-            && self.term.azure.check_credential(hub).await.is_ok()
     }
 
     async fn groups(&self, scope: &Scope) -> Result<Vec<GroupRow>, SweepError> {
@@ -289,7 +267,7 @@ impl SweepRun {
             && let Some(assign) = self.judge_new_row(snapshot, scope, id, record)
         {
             progress.additions.push((assign, suspect));
-        } else {
+        } else if !self.defer_switched(snapshot, &suspect) {
             progress.suspects.push(suspect);
         }
     }

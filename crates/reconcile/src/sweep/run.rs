@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+use berth_core::reconcile::Drift;
 use berth_core::{DeviceId, HubName, Revision, ScopeNo};
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
@@ -18,6 +19,7 @@ use super::plan::plan_sweep;
 use super::report::{
     SweepControl, SweepOptions, SweepPhase, SweepPlan, SweepReport, SweepState, SweepTarget,
 };
+use super::stragglers::Stragglers;
 use super::unknown::UnknownEnrollments;
 use crate::enrollments::Enrollments;
 use crate::ids::RegistrationIds;
@@ -53,7 +55,7 @@ pub(super) struct SweepRun {
     pub(super) started_ms: u64,
     pub(super) start_revision: Revision,
     pub(super) occasion: Occasion,
-    pub(super) targets: Vec<SweepTarget>,
+    pub(super) stragglers: Mutex<Stragglers>,
     /// The length of each listing.
     pub(super) listed_rows: Mutex<BTreeMap<SweepTarget, usize>>,
     pub(super) gaps: Mutex<Gaps>,
@@ -96,7 +98,7 @@ pub(crate) async fn run_sweep(
         started_ms,
         start_revision: snapshot.revision(),
         occasion,
-        targets: plan.iter().map(|plan| plan.target).collect(),
+        stragglers: Mutex::default(),
         listed_rows: Mutex::default(),
         gaps: Mutex::default(),
         hash_count: AtomicUsize::new(0),
@@ -116,6 +118,7 @@ pub(crate) async fn run_sweep(
         && feature_level(&snapshot) >= 5
         && snapshot.migrations().open().next().is_some();
     let restored = if has_restored_members { plan.clone() } else { Vec::new() };
+    let targets = Vec::from_iter(plan.iter().map(|plan| plan.target));
     let lists_all = plan == plan_sweep(&leader.term.quotas, &snapshot, &SweepOptions::default());
     drop(snapshot);
     tracing::info!(places = plan.len(), early = !is_requested, "sweep started");
@@ -133,11 +136,7 @@ pub(crate) async fn run_sweep(
     };
     if result.is_ok() {
         run.store_baselines().await;
-        leader.term.sweep_results.lock().gaps.update(
-            run.gaps.into_inner(),
-            &run.targets,
-            is_whole || lists_all,
-        );
+        leader.term.sweep_results.lock().gaps.update(run.gaps.into_inner(), &targets, is_whole || lists_all);
     }
     // A sweep that ends early can have millions of enrollments to free.
     let enrollments = [run.unknown, run.unscoped];
@@ -204,6 +203,8 @@ impl SweepRun {
                 self.sweep_group(group).await?;
             }
         }
+        let stragglers = std::mem::take(&mut *self.stragglers.lock());
+        self.verify_suspects(stragglers.into_suspects()).await?;
         self.add_unknown().await?;
         self.add_scopes().await
     }
@@ -268,6 +269,7 @@ impl SweepRun {
         }
         self.update_report(|report| (report.phase, report.walked) = (SweepPhase::Walking, 0));
         let mut listed = self.drop_untrusted(plans, listed, start_revision).await?;
+        self.settle_stragglers(&listed);
         let mut page = 0;
         loop {
             let snapshot = self.term.directory.newest();
@@ -333,11 +335,21 @@ impl SweepRun {
 
     /// Returns true the first time that this sweep encounters the device.
     pub(super) fn is_first_visit(&self, suspect: &Suspect) -> bool {
+        self.is_new(suspect.device().as_str())
+    }
+
+    /// Returns true the first time that this sweep finds this drift. Several listings can lead to the same entry.
+    pub(super) fn is_first_finding(&self, device: &DeviceId, drift: &Drift) -> bool {
+        // No device ID has a space.
+        self.is_new(&format!("{device} {drift:?}"))
+    }
+
+    fn is_new(&self, key: &str) -> bool {
         let mut verified = self.verified.lock();
         if verified.len() >= VERIFIED_MAX {
             verified.clear();
         }
-        verified.insert(hash(self.seed, SweepTarget::Scope(ScopeNo(0)), suspect.device().as_str()))
+        verified.insert(hash(self.seed, SweepTarget::Scope(ScopeNo(0)), key))
     }
 }
 

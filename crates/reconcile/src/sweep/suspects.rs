@@ -364,7 +364,8 @@ impl SweepRun {
             }
             Finding::Changed => report.adopted += 1,
             Finding::Drift(drift) | Finding::Negative { drift: Some(drift), .. } => {
-                *report.found.entry(drift.class).or_default() += 1;
+                *report.found.entry(drift.class).or_default() +=
+                    u64::from(self.is_first_finding(device, drift));
             }
             Finding::NotVerified { .. } => report.unverified += 1,
             Finding::Confirmed | Finding::Superseded | Finding::Negative { drift: None, .. } => {}
