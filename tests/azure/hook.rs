@@ -185,6 +185,23 @@ async fn devices_register_on_the_hub_that_the_hook_chooses() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn import_in_another_letter_case_does_not_lock_out_the_device() {
+    let mut test = HookTest::start().await;
+    test.apply([(HUBS[0], 100), (HUBS[1], 100)], None).await;
+    let packed = v1::PackedAssignment {
+        hub: HUBS[0].to_owned(),
+        packed_device_ids: berth_client::pack_ids(["AB12CD"]).unwrap().into(),
+        scope: SCOPE.to_owned(),
+        ..Default::default()
+    };
+    let import = v1::BatchAssignRequest { packed: vec![packed], ..Default::default() };
+    test.node.client().batch_assign(import).await.unwrap();
+    test.enroll("ab12cd", Some("ab12cd"), SECRET).await;
+    let (hub, device) = test.expect_assigned("ab12cd").await;
+    assert_eq!(test.mapped_hub(&device), Some(hub));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn wrong_secret_or_unlinked_hub_fails_registration() {
     let test = HookTest::start().await;
     test.enroll("pump-1", None, "wrong").await;

@@ -146,6 +146,9 @@ impl RegistrationIds {
             Ok::<_, QueryError>((id, dps_state))
         };
         let first = read(id.cloned()).await?;
+        if let (Some(id), ObservedRegistration::Assigned { device: named, .. }) = &first {
+            self.release_misspelled_guess(scope, named, id).await;
+        }
         let mapping = self.term.mapping(device)?;
         let is_guess = mapping.as_ref().is_none_or(Mapping::registration_is_guess);
         let freshness = match &first.1 {
@@ -165,6 +168,20 @@ impl RegistrationIds {
         };
         let scanned_id = self.find_registration(scope, device, freshness).await?;
         if scanned_id == first.0 { Ok(first) } else { read(scanned_id).await }
+    }
+
+    /// Takes `id` from a device whose ID differs only in letter case from the one that the record of `id` names.
+    ///
+    /// Registration IDs ignore case, so the guess of a device that was imported in capitals locks out the real one. A
+    /// scan cannot settle that: an enrollment without a device ID does not show how its device spells it.
+    async fn release_misspelled_guess(&self, scope: &Scope, named: &DeviceId, id: &RegistrationId) {
+        let holder = holder(&self.term.directory.newest(), scope.no, id);
+        if holder.is_some_and(|(holder, _)| {
+            holder != *named && holder.as_str().eq_ignore_ascii_case(named.as_str())
+        }) {
+            // If the write fails, the next check repeats it.
+            let _ = self.store_ids(scope, vec![(named.clone(), id.clone())]).await;
+        }
     }
 
     /// Reads a device's individual enrollment, first under `id` and then under the ID that a scan finds.

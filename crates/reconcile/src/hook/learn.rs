@@ -36,7 +36,7 @@ impl Allocator {
         let other = holder(snapshot, scope.no, id);
         let is_new = mapping.as_ref().is_none_or(|mapping| mapping.scope.is_none());
         let has_nothing_to_learn = match &other {
-            Some((other, _)) => other == device || is_new && id.same_as(device.as_str()),
+            Some((other, _)) => other == device,
             None => is_new,
         };
         if has_nothing_to_learn {

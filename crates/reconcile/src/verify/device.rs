@@ -178,6 +178,13 @@ impl Verifier {
         let epoch = query.mapping.epoch;
         let priority = self.dps_priority(query.purpose, device, &query.mapping);
         let registration = self.read_own_scope(query, priority, check).await?;
+        // This reading has given the device's guessed registration ID to its real owner. Later checks ask only the hubs.
+        if query.purpose != VerifyTrigger::Move
+            && let Some(mapping) = self.term.mapping(device)?.filter(|mapping| mapping.epoch == epoch)
+            && self.ids.known_registration(query.scope.no, device, Some(&mapping)).is_none()
+        {
+            return self.compare_with_hubs(device, &mapping, check).await;
+        }
         if query.purpose == VerifyTrigger::ReadThrough
             && query.is_at_mapped_hub(&registration)
             && self.term.repeats.lock().is_first_registration(device, epoch)

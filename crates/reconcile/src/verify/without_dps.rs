@@ -34,7 +34,7 @@ impl Verifier {
         Ok(verification)
     }
 
-    async fn compare_with_hubs(
+    pub(super) async fn compare_with_hubs(
         &self,
         device: &DeviceId,
         mapping: &Mapping,
