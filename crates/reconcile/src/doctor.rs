@@ -195,7 +195,10 @@ impl Diagnosis<'_> {
         );
         let mut checks = Vec::new();
         for ((scope, result), instances) in scopes.iter().zip(results).zip(instances) {
-            let (links, sample) = (ScopeLinks::new(self.topology, scope), &result.enrollment_hubs);
+            let (links, sample) = (
+                ScopeLinks::new(self.topology, scope).with_sample(&result.enabled_hubs),
+                &result.enrollment_hubs,
+            );
             checks.extend(match instances.and_then(|all| links.compare(&all)) {
                 Err(cause) if cause == survey::LATE => vec![Subject::new("scope", &scope.name).timed_out()],
                 compared => compared.unwrap_or_else(|cause| links.compare_sample(sample, &cause)),

@@ -16,6 +16,14 @@ pub(super) fn has_host(instance: &DpsProperties, scope: &Scope) -> bool {
     host.is_some_and(|host| host.as_str().eq_ignore_ascii_case(&scope.service_host))
 }
 
+fn links_of(instance: &DpsProperties) -> Vec<HubName> {
+    instance.iot_hubs.iter().flatten().filter_map(|link| HubName::parse(link.name.as_str()).ok()).collect()
+}
+
+fn link_caution(endpoint: HubEndpoint) -> &'static str {
+    if endpoint == HubEndpoint::Device { az::DEVICE_LINK_CAUTION } else { az::CLASSIC_LINK_CAUTION }
+}
+
 /// The links of one scope in the topology.
 pub struct ScopeLinks<'a> {
     topology: &'a Topology,
@@ -24,18 +32,34 @@ pub struct ScopeLinks<'a> {
     linked: BTreeSet<HubName>,
     /// Restricts the comparison to the targets of a move.
     targets: Option<BTreeSet<HubName>>,
+    /// The sources of that move.
+    sources: Vec<HubName>,
+    /// The hubs that the enabled enrollments and groups of a sample name.
+    sample: BTreeSet<HubName>,
 }
 
 impl<'a> ScopeLinks<'a> {
     pub fn new(topology: &'a Topology, scope: &'a Scope) -> Self {
         let linked =
             scope.linked_hubs.iter().filter_map(|no| Some(topology.hub(*no)?.name.clone())).collect();
-        Self { topology, scope, subject: Subject::new("scope", &scope.name), linked, targets: None }
+        Self {
+            topology,
+            scope,
+            subject: Subject::new("scope", &scope.name),
+            linked,
+            targets: None,
+            sources: Vec::new(),
+            sample: BTreeSet::new(),
+        }
     }
 
     /// Compares only the links of `targets`, which both DPS and the topology must have.
-    pub fn for_targets(self, targets: BTreeSet<HubName>) -> Self {
-        Self { targets: Some(targets), ..self }
+    pub fn for_targets(self, targets: BTreeSet<HubName>, sources: Vec<HubName>) -> Self {
+        Self { targets: Some(targets), sources, ..self }
+    }
+
+    pub fn with_sample(self, hubs: &[String]) -> Self {
+        Self { sample: self.canonical(hubs.iter().map(String::as_str)), ..self }
     }
 
     /// Compares the scope with Resource Manager's data. The error says why its links are unknown.
@@ -77,6 +101,11 @@ impl<'a> ScopeLinks<'a> {
         let expected = self.targets.as_ref().unwrap_or(&self.linked);
         let mut checks = Vec::from_iter(self.missing_in_topology("DPS links", &actual));
         let unlisted = expected - &actual;
+        let link_fix = |hub: &HubName| {
+            let command = az::create_link(host.as_str(), hub.as_str());
+            let caution = link_caution(self.present_endpoint(instance));
+            format!("`{command}`, after which DPS can assign devices there; {caution}; {}", az::DPS_CAUTION)
+        };
         if instance.is_in_namespace() {
             checks.extend(self.missing_in_topology("the move needs", &unlisted));
         }
@@ -95,13 +124,17 @@ impl<'a> ScopeLinks<'a> {
             self.subject.problem(
                 "LINK_MISSING_IN_DPS",
                 &message,
-                &format!(
-                    "`{}`, after which DPS can assign devices there; {}; {}; {DELETED_HUB_FIX}",
-                    az::create_link(host.as_str(), hub.as_str()),
-                    az::LINK_CAUTION,
-                    az::DPS_CAUTION
-                ),
+                &format!("{}; {DELETED_HUB_FIX}", link_fix(hub)),
             )
+        }));
+        // A deployment can remove a link that is in use, and `berth discover` then removes it from the topology too.
+        let forgotten = self.sample.iter().filter(|hub| !actual.contains(hub) && !self.linked.contains(hub));
+        checks.extend(forgotten.filter(|_| !instance.is_in_namespace()).map(|hub| {
+            let message = format!(
+                "enrollments name {hub}, which neither DPS nor the topology links, so their next registration can fail"
+            );
+            let fix = format!("remove the hub from those enrollments, or run {}", link_fix(hub));
+            self.subject.warning("LINK_MISSING_IN_DPS", &message, &fix)
         }));
         checks.extend(self.unallocated(instance));
         if checks.is_empty() && self.targets.is_none() {
@@ -128,27 +161,38 @@ impl<'a> ScopeLinks<'a> {
         Some(self.subject.problem("LINK_REFUSED", &message, &fix))
     }
 
-    /// Warns if a move takes devices from a classic endpoint to a device-only one, which older firmware may not reach.
+    /// Returns the endpoint of the links to a move's sources, or else of all links.
+    fn present_endpoint(&self, instance: &DpsProperties) -> HubEndpoint {
+        let links = links_of(instance);
+        let of_sources = links.iter().filter(|link| self.sources.iter().any(|source| source.same_hub(link)));
+        HubEndpoint::of_links(of_sources)
+            .or_else(|| HubEndpoint::of_links(&links))
+            .unwrap_or(HubEndpoint::Classic)
+    }
+
+    /// Warns if a move takes devices to another kind of endpoint, which their firmware may not reach.
     pub fn changed_endpoint(&self, instances: &[DpsProperties], source: &Hub, target: &Hub) -> Option<Check> {
-        let instance = instances.iter().find(|instance| has_host(instance, self.scope))?;
-        let links = Vec::from_iter(
-            instance.iot_hubs.iter().flatten().filter_map(|link| HubName::parse(link.name.as_str()).ok()),
-        );
-        let has_classic = |hub: &Hub| links.contains(&hub.name.with_endpoint(HubEndpoint::Classic));
-        if !has_classic(source) || has_classic(target) {
+        let links = links_of(instances.iter().find(|instance| has_host(instance, self.scope))?);
+        let present = HubEndpoint::of_links(links.iter().filter(|link| link.same_hub(&source.name)))?;
+        if links.contains(&target.name.with_endpoint(present)) {
             return None;
         }
         let link = links.iter().find(|link| link.same_hub(&target.name))?;
-        let message = format!(
-            "DPS sends devices to {link}, which requires SNI and has fewer ciphers than their present endpoint"
+        let (kind, problem) = match present {
+            HubEndpoint::Device if link.is_national() => {
+                ("device", "has a root certificate that current systems distrust")
+            }
+            HubEndpoint::Device => return None,
+            _ => ("classic", "requires SNI and has fewer ciphers than their present endpoint"),
+        };
+        let fix = format!(
+            "move one device of each firmware first, or link the hub's {kind} host name; {}",
+            link_caution(present)
         );
         Some(self.subject.warning(
             "DEVICE_ACCESS",
-            &message,
-            &format!(
-                "move one device of each firmware first, or link the hub's classic host name; {}",
-                az::LINK_CAUTION
-            ),
+            &format!("DPS sends devices to {link}, which {problem}"),
+            &fix,
         ))
     }
 
@@ -166,7 +210,7 @@ impl<'a> ScopeLinks<'a> {
             let fix = format!(
                 "`{}`; {}",
                 az::set_allocation(&self.scope.service_host, host, true),
-                az::DPS_CAUTION
+                if instance.is_in_namespace() { az::NAMESPACE_CAUTION } else { az::DPS_CAUTION }
             );
             Some(self.subject.warning("LINK_NOT_ALLOCATED", &message, &fix))
         });

@@ -66,13 +66,17 @@ impl Prober {
             Err(error) => return Ok(single(access.unusable_credential(&error))),
         };
         let (client, transport) = new_client(self.endpoints.clone().requiring_dns())?;
-        let DpsRights { probes, enrollment_hubs, lacks_delete } =
+        let DpsRights { probes, named_hubs, lacks_delete } =
             test_dps_rights(client, host.clone(), credential).await?;
         let mut result = finish(&access, probes, &transport);
         if lacks_delete {
             result.checks.push(access.cannot_delete_records());
         }
-        Ok(ProbeResult { enrollment_hubs, ..result })
+        for (hub, is_enabled) in named_hubs {
+            result.enabled_hubs.extend(is_enabled.then(|| hub.clone()));
+            result.enrollment_hubs.push(hub);
+        }
+        Ok(result)
     }
 
     pub async fn probe_hub(&self, name: &HubName) -> Result<ProbeResult, SetupError> {
@@ -219,7 +223,7 @@ fn finish(access: &Access<'_>, probes: Probes, transport: &Transport) -> ProbeRe
         throttled: matches!(probes.failure, Some(AzureError::Throttled { .. })),
         retry_after: probes.failure.as_ref().and_then(AzureError::retry_after).map(duration_message),
         checks: access.explain(probes, transport.clock_offset_seconds()),
-        enrollment_hubs: Vec::new(),
+        ..ProbeResult::default()
     }
 }
 

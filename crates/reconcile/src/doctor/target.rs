@@ -57,6 +57,7 @@ impl Doctor {
         }));
 
         let moves = Vec::from_iter(pairs.iter().filter_map(|pair| Some((find(&pair.from), find(&pair.to)?))));
+        let sources = Vec::from_iter(moves.iter().filter_map(|(source, _)| Some((*source)?.name.clone())));
         let scopes = targets_by_scope(topology, &moves);
         let (reads, instances) = tokio::join!(
             join_all(hubs.iter().map(|hub| survey.hub(hub, true))),
@@ -72,7 +73,7 @@ impl Doctor {
                         .filter_map(|(source, target)| links.changed_endpoint(instances, (*source)?, target)),
                 );
             }
-            checks.extend(check_links(topology, scope, &targets, instances, facts()));
+            checks.extend(check_links(topology, scope, (&targets, &sources), instances, facts()));
         }
         for target in facts().filter(|facts| find(&facts.name).is_some_and(is_target)) {
             let sources = pairs.iter().filter(|pair| pair.to == target.name).filter_map(|pair| {
@@ -115,11 +116,11 @@ fn targets_by_scope<'a>(
 fn check_links<'a>(
     topology: &Topology,
     scope: &Scope,
-    targets: &BTreeSet<HubName>,
+    (targets, sources): (&BTreeSet<HubName>, &[HubName]),
     instances: Result<Vec<DpsProperties>, String>,
     hubs: impl Iterator<Item = &'a HubFacts>,
 ) -> Vec<Check> {
-    let links = ScopeLinks::new(topology, scope).for_targets(targets.clone());
+    let links = ScopeLinks::new(topology, scope).for_targets(targets.clone(), sources.to_vec());
     let mut checks = Vec::new();
     if let Ok(instances) = &instances {
         for hub in hubs {

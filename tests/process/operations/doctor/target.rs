@@ -360,3 +360,46 @@ async fn move_from_a_classic_link_to_a_device_only_link_is_a_finding() {
     assert_eq!(findings(&cluster, "new").await, ["DEVICE_ACCESS"]);
     assert!(berth(&cluster, &format!("migrate plan {MOVE} --json")).1.contains("`--hostname-type classic`"));
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn move_from_a_device_link_to_a_classic_link_is_no_finding_in_the_public_cloud() {
+    let (azure, cluster) = start(1, &[]).await;
+    let links = json!([{ "name": "old.device.azure-devices.net" }, { "name": hub("new") }]);
+    azure.set_properties(&dps(1), json!({ "iotHubs": links })).await;
+    assert_eq!(findings(&cluster, "new").await, ["TARGET"]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn national_move_keeps_the_device_host() {
+    let (azure, cluster) = start(1, &[]).await;
+    let [east, west] = ["east", "west"].map(|name| format!("{name}.service.azure-devices.us"));
+    change(&cluster, &format!("hub create {east} --stamp s"));
+    change(&cluster, &format!("hub create {west} --stamp s"));
+    change(&cluster, &format!("scope update 0ne00000001 --linked-hub {east} --linked-hub {west}"));
+    change(&cluster, &format!("device assign d --hub {east}"));
+    for (target, kind) in [(Some("west.azure-devices.us"), "DEVICE_ACCESS"), (None, "LINK_MISSING_IN_DPS")] {
+        let links =
+            ["east.device.azure-devices.us"].into_iter().chain(target).map(|name| json!({ "name": name }));
+        azure.set_properties(&dps(1), json!({ "iotHubs": Vec::from_iter(links) })).await;
+        let plan = || async {
+            Some(berth(&cluster, &format!("migrate plan d --to-hub {west} --json")).1)
+                .filter(|plan| plan.contains(kind))
+        };
+        let plan = eventually(plan).await.expect(kind);
+        assert!(plan.contains("`--hostname-type device`") && !plan.contains("type classic"), "{plan}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn doctor_warns_of_an_enrolled_hub_that_neither_side_links() {
+    let (azure, cluster) = start(1, &[]).await;
+    let seed = json!({ "command": "seed", "dps": dps(1), "hub": "new.device.azure-devices.net", "prefix": "d-", "count": 1 });
+    azure.control(seed).await;
+    azure.set_properties(&dps(1), json!({ "iotHubs": [{ "name": hub("old") }] })).await;
+    change(&cluster, &format!("scope update 0ne00000001 --linked-hub {}", hub("old")));
+    let report = Report::run(&cluster, "60s");
+    let found = Vec::from_iter(
+        report.checks.iter().filter(|check| check["kind"].as_str().unwrap().starts_with("LINK")),
+    );
+    assert!(found.len() == 1 && found[0]["status"] == "WARNING" && report.code == 0, "{:?}", report.checks);
+}
