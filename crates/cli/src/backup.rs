@@ -263,5 +263,5 @@ pub(crate) fn refused(error: impl ToString) -> Failure {
 pub(crate) async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, Failure> {
-    tokio::task::spawn_blocking(work).await.map_err(refused)
+    tokio::task::spawn_blocking(work).await.map_err(|error| refused(std::io::Error::from(error)))
 }

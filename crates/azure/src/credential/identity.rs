@@ -56,7 +56,7 @@ impl IdentitySource {
         KeySource::File(file.into()).load().await.map_err(|error| self.error(&error.to_string()))?;
         let source = self.clone();
         let built = berth_host::spawn_blocking(move || source.build(http)).await;
-        built.map_err(|error| self.error(&error.to_string()))?
+        built.map_err(|error| self.error(&std::io::Error::from(error).to_string()))?
     }
 
     fn http_client(&self) -> Arc<TokenClient> {

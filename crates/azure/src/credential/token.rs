@@ -52,7 +52,7 @@ impl StoredToken {
         }
         let source = self.source.clone();
         let read = berth_host::spawn_blocking(move || source.read()).await;
-        read.map_err(|error| CredentialError::new(&self.source, error.to_string()))?
+        read.map_err(|error| CredentialError::new(&self.source, std::io::Error::from(error).to_string()))?
     }
 }
 

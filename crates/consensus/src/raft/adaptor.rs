@@ -160,5 +160,5 @@ fn earlier_write_failed() -> io::Error {
 fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> BoxFuture<'static, io::Result<T>> {
-    async move { berth_host::spawn_blocking(work).await.map_err(io::Error::other)? }.boxed()
+    async move { berth_host::spawn_blocking(work).await? }.boxed()
 }

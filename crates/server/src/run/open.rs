@@ -118,7 +118,7 @@ pub(super) async fn open(
     let mut options = deps.machine.clone();
     options.bytes_per_second = options.bytes_per_second.or(config.checkpoint.bytes_per_second);
     let files = berth_host::spawn_blocking(move || open_files(&data_dir, &name, incarnation, options)).await;
-    let files = files.map_err(|e| StartError::Opening(e.to_string()))??;
+    let files = files.map_err(opening_panicked)??;
     let LocalStorage { identity_store, log, machine, damage, rebuilt, fell_back } = files;
     let machine = match damage {
         None => machine,
@@ -265,11 +265,16 @@ async fn restore_from_peer(
     let position = meta.last_log_id;
     let machine = berth_host::spawn_blocking(move || machine.adopt(&meta, &handle).map(|()| machine))
         .await
-        .map_err(|e| StartError::Opening(e.to_string()))?
+        .map_err(opening_panicked)?
         .map_err(|error| match error {
             InstallError::UnsupportedLevel(cause) => StartError::Machine(OpenError::UnsupportedLevel(cause)),
             error => lost(error.to_string()),
         })?;
     tracing::info!(index = index(position), "the pages were rebuilt from a peer");
     Ok(machine)
+}
+
+/// Omits the panic's message, which could quote a secret.
+fn opening_panicked(error: tokio::task::JoinError) -> StartError {
+    StartError::Opening(std::io::Error::from(error).to_string())
 }
