@@ -48,7 +48,7 @@ pub(super) const OLD_IDENTITY: Assumption = Assumption {
 };
 pub(super) const ETAGS: Assumption = Assumption {
     name: "etags",
-    text: "DPS answers 412 to an update or deletion under an outdated ETag.",
+    text: "DPS answers 412 to an update or deletion under an outdated ETag. Even an identical update changes the ETag.",
     consequence: "Berth can overwrite another change, so stop other tools during a migration.",
 };
 pub(super) const RECORD_DELETION: Assumption = Assumption {

@@ -348,8 +348,25 @@ impl Drill {
             },
             Err(error) => unexpected("the bulk update", Err(error), is_stale)?,
         };
-        findings.record(&report::ETAGS, unexpected("the update", update, is_stale)?.or(deletion).or(bulk));
+        let identical = self.check_identical_update().await?;
+        let stale = unexpected("the update", update, is_stale)?.or(deletion).or(bulk);
+        findings.record(&report::ETAGS, stale.or(identical));
         Ok(())
+    }
+
+    /// A rollback writes an enrollment again without a change, so that a late write fails on its ETag.
+    async fn check_identical_update(&self) -> Result<Option<String>, Failure> {
+        let first = self.enroll(&self.azure.hubs[1], &IfMatch::Any).await?;
+        let second = self.enroll(&self.azure.hubs[1], &IfMatch::Any).await?;
+        if second == first {
+            return Ok(Some("an identical update kept the ETag".to_owned()));
+        }
+        // A bulk update that fails proves nothing.
+        let is_rewritten =
+            matches!(self.azure.rewrite_in_bulk(&second).await, Ok(Some(result)) if result.errors.is_empty());
+        let is_kept =
+            is_rewritten && self.azure.read_enrollment().await?.etag.map(IfMatch::Etag) == Some(second);
+        Ok(is_kept.then(|| "an identical bulk update kept the ETag".to_owned()))
     }
 
     /// Does what an evacuation from a lost hub does after it has updated the enrollment.
