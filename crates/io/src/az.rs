@@ -11,9 +11,13 @@ pub const LIST_HUBS: &str = "az iot hub list --query '[].properties.hostName'";
 /// Follows each command that writes a DPS instance. `az` sends the whole resource, without the fields that it does not know.
 pub const DPS_CAUTION: &str =
     "if DPS has keys turned off, or links a hub by identity, use the portal: `az` can reset both";
-/// Follows advice to link a hub. Newer versions link the device host by default, which old firmware may not reach.
-pub const LINK_CAUTION: &str =
+/// Follows advice to link a classic host. Newer versions link the device host by default, which old firmware may not reach.
+pub const CLASSIC_LINK_CAUTION: &str =
     "from version 0.31 of az's IoT extension, `--hostname-type classic` keeps the classic host";
+/// Follows advice to link a device host. Older versions can link only the classic host.
+pub const DEVICE_LINK_CAUTION: &str = "use version 0.31 or later of az's IoT extension, and add `--hostname-type device` to keep the device host";
+/// Follows [`set_allocation`].
+pub const NAMESPACE_CAUTION: &str = "in a Device Registry namespace, `az` cannot change a link, so use the allocation hook or each enrollment's hub list";
 /// Follows [`copy_configurations`].
 pub const COPY_CAUTION: &str =
     "it copies all configurations, which then also apply to the target's own devices";

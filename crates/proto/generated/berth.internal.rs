@@ -2083,6 +2083,9 @@ pub struct ProbeResult {
     /// The delay that Azure requested, if any.
     #[prost(message, optional, tag = "4")]
     pub retry_after: ::core::option::Option<::prost_types::Duration>,
+    /// The part of `enrollment_hubs` that enabled enrollments name.
+    #[prost(string, repeated, tag = "5")]
+    pub enabled_hubs: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 /// Kind of allocation error.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]

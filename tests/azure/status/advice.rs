@@ -2,28 +2,35 @@
 
 use berth_emulator::{Behaviour, Command};
 
-use crate::bed::helpers::{A, B};
-use crate::bed::{AzureBed, SCOPE};
+use crate::bed::AzureBed;
+use crate::bed::helpers::{A, B, units};
+
+/// Imports three devices in capitals, and sweeps.
+async fn assert_wrong_letter_case_gives_way(bed: AzureBed) {
+    bed.assign("UNIT-", A, 3).await;
+    let sweep = bed.finish_sweep().await;
+    assert!(bed.are_at(&units(3), Some(A)));
+    let drift = bed.berth("reconcile drift --output jsonl").await;
+    assert_eq!((drift.matches("\"class\"").count(), drift.matches("MISSING").count()), (3, 3), "{drift}");
+    assert_eq!(sweep.found.iter().map(|found| found.count).sum::<u64>(), 3, "{sweep:?}");
+    bed.stop().await;
+}
 
 #[tokio::test]
-async fn wrong_letter_case_is_fixed_by_removing_the_mapping() {
+async fn import_in_another_letter_case_gives_way_to_enrolled_devices() {
     let bed = AzureBed::realistic().await;
-    bed.seed("unit-", A, 1).await;
-    bed.berth(&format!("device assign UNIT-000000 --hub {A} --scope {SCOPE}")).await;
-    bed.finish_sweep().await;
-    for line in ["reconcile drift", "reconcile device UNIT-000000"] {
-        let (_, output) = bed.try_berth(line).await;
-        assert!(
-            output.contains("`unit-000000`") && output.contains("berth device remove UNIT-000000"),
-            "{output}"
-        );
-    }
-    let (_, output) = bed.try_berth("reconcile device unit-000000").await;
-    assert!(output.contains("`UNIT-000000`"), "{output}");
+    bed.seed("unit-", A, 3).await;
+    assert_wrong_letter_case_gives_way(bed).await;
+}
 
-    bed.berth("device remove UNIT-000000").await;
-    bed.finish_sweep().await;
-    assert_eq!(bed.mapping("unit-000000").await.hub, A);
+#[tokio::test]
+async fn import_in_another_letter_case_gives_way_to_members_of_a_group() {
+    let bed = AzureBed::realistic().await;
+    bed.create_group().await;
+    for id in units(3) {
+        bed.register_by_group(&id).await;
+    }
+    assert_wrong_letter_case_gives_way(bed).await;
 }
 
 #[tokio::test]
@@ -36,6 +43,6 @@ async fn rejected_nudge_shows_its_method_and_status() {
     })
     .await;
     bed.berth(&format!("migrate create unit-000000 --to {B} --nudge reprovison --automatic")).await;
-    let expected = "the method `reprovison` with status 501";
+    let expected = "because the device answered the method `reprovison` with status 501; check";
     bed.within(2, async || bed.try_berth("migrate members 1").await.1.contains(expected)).await;
 }

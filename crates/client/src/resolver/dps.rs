@@ -9,7 +9,7 @@ use std::time::Duration;
 use berth_azure::Missing;
 use berth_azure::dps::{self, RegistrationStatus};
 use berth_azure::id::RegistrationId;
-use berth_core::{HubEndpoint, HubName};
+use berth_core::HubName;
 use berth_proto::v1;
 use parking_lot::Mutex;
 use tokio::time::Instant;
@@ -291,7 +291,7 @@ fn decode_registration(
     // DPS may report the device host, which back ends cannot call. Prefer the name that the cluster uses.
     let hub = (known.iter().map(|(_, hub)| hub.clone()).chain(cache.hubs()))
         .find(|hub| HubName::parse(hub).is_ok_and(|hub| hub.same_hub(&assigned)))
-        .unwrap_or_else(|| assigned.with_endpoint(HubEndpoint::Classic).to_string());
+        .unwrap_or_else(|| assigned.for_apps().to_string());
     if let Some((cached_age, last_hub)) = known
         && last_hub != hub
     {

@@ -45,7 +45,10 @@ pub(crate) async fn for_each(
         }
     }
     progress.finish();
-    reader.await.map_err(|error| Failure::refused(format!("cannot read {}: {error}", ids.source_name())))?
+    reader
+        .await
+        .map_err(std::io::Error::from)
+        .map_err(|error| Failure::refused(format!("cannot read {}: {error}", ids.source_name())))?
 }
 
 /// Splits length-prefixed IDs.

@@ -33,6 +33,9 @@ pub(super) async fn advise(
     screen.print_note(
         "  # If DPS has keys turned off, or links a hub by identity, use the portal: `az` can reset both.",
     );
+    screen.print_note(
+        "  # In a Device Registry namespace, `az` cannot change a link. Use the allocation hook, or each enrollment's hub list.",
+    );
 }
 
 async fn commands(

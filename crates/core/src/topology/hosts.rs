@@ -22,6 +22,18 @@ pub enum HubEndpoint {
 impl HubEndpoint {
     pub(crate) const ALL: [Self; 3] = [Self::Classic, Self::Device, Self::Service];
 
+    /// Returns the endpoint to keep for devices that DPS sends to these links, or `None` without a link.
+    ///
+    /// If both endpoints are linked, old firmware may reach only the classic one. In a national cloud, current firmware
+    /// distrusts that one.
+    pub fn of_links<'a>(links: impl IntoIterator<Item = &'a HubName>) -> Option<Self> {
+        let ranks = links.into_iter().map(|link| {
+            let endpoint = link.for_devices().endpoint();
+            ((endpoint == Self::Device) == link.is_national(), endpoint)
+        });
+        ranks.max_by_key(|(is_safer, _)| *is_safer).map(|(_, endpoint)| endpoint)
+    }
+
     fn prefix(self) -> &'static str {
         match self {
             Self::Classic => "azure-devices.",
@@ -62,8 +74,12 @@ impl HubName {
 
     /// Returns the name that a new hub should get. Current systems distrust the classic hosts of national clouds.
     pub fn for_apps(&self) -> Self {
-        let is_national = matches!(self.split(), Some((_, _, "us" | "cn")));
-        self.with_endpoint(if is_national { HubEndpoint::Service } else { HubEndpoint::Classic })
+        self.with_endpoint(if self.is_national() { HubEndpoint::Service } else { HubEndpoint::Classic })
+    }
+
+    /// Returns `true` for a hub in Azure Government or China.
+    pub fn is_national(&self) -> bool {
+        matches!(self.split(), Some((_, _, "us" | "cn")))
     }
 
     /// Returns `true` if both names address the same hub.

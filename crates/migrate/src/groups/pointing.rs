@@ -5,7 +5,9 @@ use std::sync::Arc;
 
 use berth_core::migration::{GroupMemo, Memo, Migration, Phase, Population};
 use berth_core::risk::{Risk, RiskKind};
-use berth_core::{DeviceId, Hub, HubName, HubNo, MigrationNo, Scope, ScopeNo, Topology, counted};
+use berth_core::{
+    DeviceId, Hub, HubEndpoint, HubName, HubNo, MigrationNo, Scope, ScopeNo, Topology, counted,
+};
 use berth_io::az;
 use berth_reconcile::{Allocation, GroupRow, Term};
 use berth_store::machine::Snapshot;
@@ -30,10 +32,19 @@ impl<'a> Pointer<'a> {
         Self { term, scope, group, instance: term.links(scope.no) }
     }
 
-    /// Returns the command that sends all devices to `hub`. It keeps the kind of endpoint if DPS has such a link.
-    pub fn command(&self, hub: &HubName) -> String {
-        let preferred = hub.with_endpoint(self.group.policy.hubs.first().unwrap_or(hub).endpoint());
-        self.set_hubs(&[self.link(&preferred)], "static")
+    /// Returns the command that sends all devices to `hub`. It keeps the kind of endpoint that they have at `origin`, if
+    /// DPS has such a link.
+    pub fn command(&self, origin: Option<&Hub>, hub: &HubName) -> String {
+        let links = Vec::from_iter(self.instance.links.iter().filter_map(|link| HubName::parse(link).ok()));
+        let at_origin = |hosts: &[HubName]| {
+            HubEndpoint::of_links(
+                hosts.iter().filter(|host| origin.is_some_and(|origin| origin.name.same_hub(host))),
+            )
+        };
+        let listed = &self.group.policy.hubs;
+        let endpoint =
+            at_origin(listed).or(listed.first().map(HubName::endpoint)).or_else(|| at_origin(&links));
+        self.set_hubs(&[self.link(&hub.with_endpoint(endpoint.unwrap_or(hub.endpoint())))], "static")
     }
 
     /// Says how many devices the command for `hub` redirects, besides the members of `migration`.

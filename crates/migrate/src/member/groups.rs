@@ -120,7 +120,8 @@ impl Groups {
         {
             let group_counts = self.group_counts.current().await;
             let pointer = Pointer::new(&self.term, &query.scope, group);
-            let mut advice = vec![format!("run `{}`", pointer.command(&hub.name))];
+            let origin = topology.hub(if hub.no == member.target { member.source } else { member.target });
+            let mut advice = vec![format!("run `{}`", pointer.command(origin, &hub.name))];
             advice.push(pointer.side_effect(&group_counts, hub.no, member.migration));
             advice.extend(pointer.cautions());
             let reason = GROUP_ELSEWHERE.because(&advice.join("; "));
@@ -274,7 +275,8 @@ impl Groups {
                 }
                 effects.push(pointer.side_effect(group_counts, destination.no, migration.head.no));
                 names.push(&memo.name);
-                commands.push(pointer.command(&destination.name));
+                let origin = topology.hub(if direction.is_rollback() { memo.target } else { source });
+                commands.push(pointer.command(origin, &destination.name));
                 cautions.extend(pointer.cautions());
             }
         }

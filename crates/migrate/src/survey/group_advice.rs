@@ -63,7 +63,7 @@ impl MoveSurvey<'_> {
             } else if needs_pointing(self.snapshot.topology(), group, destination) {
                 let pointer = Pointer::new(self.term, scope, group);
                 names.push(&group.name);
-                risk.commands.push(pointer.command(&destination.name));
+                risk.commands.push(pointer.command(Some(origin), &destination.name));
                 cautions.extend(pointer.cautions());
                 let memo = GroupMemo {
                     scope: scope.no,
