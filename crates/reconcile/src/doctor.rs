@@ -195,13 +195,12 @@ impl Diagnosis<'_> {
         );
         let mut checks = Vec::new();
         for ((scope, result), instances) in scopes.iter().zip(results).zip(instances) {
-            let (links, sample) = (
-                ScopeLinks::new(self.topology, scope).with_sample(&result.enabled_hubs),
-                &result.enrollment_hubs,
-            );
+            let links = ScopeLinks::new(self.topology, scope).with_sample(&result.enabled_hubs);
             checks.extend(match instances.and_then(|all| links.compare(&all)) {
                 Err(cause) if cause == survey::LATE => vec![Subject::new("scope", &scope.name).timed_out()],
-                compared => compared.unwrap_or_else(|cause| links.compare_sample(sample, &cause)),
+                compared => {
+                    compared.unwrap_or_else(|cause| links.compare_sample(&result.enrollment_hubs, &cause))
+                }
             });
             checks.extend(result.checks);
             if !scope.read_through && !self.term.has_hook(scope.no) {
@@ -311,6 +310,7 @@ impl Diagnosis<'_> {
         for (node, result) in self.nodes.iter().zip(results) {
             merged.checks.extend(on_node(result.checks, node));
             merged.enrollment_hubs.extend(result.enrollment_hubs);
+            merged.enabled_hubs.extend(result.enabled_hubs);
         }
         merged
     }
