@@ -276,7 +276,7 @@ async fn each_fault_gets_its_own_diagnosis() {
     let (code, text) = berth(&cluster, "doctor");
     println!("{text}");
     assert!(code == 1 && text.contains("Fix: `az iot dps linked-hub create --dps-name dps1 --hub-name key`"));
-    assert!(text.contains("`--hostname-type classic`"));
+    assert!(text.contains("`--hostname-type device`"));
     assert!(!text.contains("LINK_MISSING_IN_TOPOLOGY") && !text.contains("WRONG_KEY"));
     azure.assert_only_reads();
 }
