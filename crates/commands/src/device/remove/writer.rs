@@ -77,8 +77,11 @@ impl<'a> Writer<'a> {
             let before = batch.len();
             if let Some(ApiError::BatchRefused { items, refused: ..=REFUSED_MAX }) = error.api_error() {
                 let indexes = items.iter().rev().map(|item| item.index as usize);
-                singles
-                    .extend(indexes.filter_map(|index| (index < batch.len()).then(|| batch.remove(index))));
+                for index in indexes {
+                    if index < batch.len() {
+                        singles.push(batch.remove(index));
+                    }
+                }
             }
             // A cluster below feature level 5 refuses each batch as a whole.
             if batch.len() == before {
