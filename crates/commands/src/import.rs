@@ -19,7 +19,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use berth_client::{ApiError, Client, Error, v1};
-use berth_core::{Rejection, counted};
+use berth_core::{Rejection, counted, levels};
 use clap::{Args, ValueEnum};
 use futures_util::future::LocalBoxFuture;
 use parking_lot::Mutex;
@@ -270,7 +270,7 @@ async fn run_import(
     let capacity = read_capacity(&client).await?;
     let status = client.status(v1::StatusRequest {}).await?;
     let skip_outdated = args.if_exists == IfExists::Unchanged;
-    if (skip_outdated || args.keep_labels) && status.feature_level < 5 {
+    if (skip_outdated || args.keep_labels) && status.feature_level < levels::HISTORY {
         let problem = "--keep-labels and --if-exists unchanged need feature level 5; upgrade all nodes";
         return Err(Failure::refused(problem));
     }

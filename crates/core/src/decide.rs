@@ -14,7 +14,7 @@ pub(crate) use migration::check_target;
 pub use migration::{LEVEL_6_NEEDED, pause_after_restore};
 pub(crate) use topology::fields::{check_credential_ref, check_endpoint, check_host};
 
-use crate::{Command, Decision, Delta, Outcome, Proposal, Rejection, Revision, Timestamp, View};
+use crate::{Command, Decision, Delta, Outcome, Proposal, Rejection, Revision, Timestamp, View, levels};
 
 /// Computes the outcome and the writes of `proposal` against `view`.
 ///
@@ -24,7 +24,8 @@ pub fn decide(view: &impl View, proposal: &Proposal, revision: Revision, now: Ti
     if let Some(decision) = dedup::check(view, proposal, now) {
         return decision;
     }
-    let canonical = (view.feature_level() >= 2).then(|| view.topology().canonical_command(&proposal.command));
+    let canonical = (view.feature_level() >= levels::HOST_ALIASES)
+        .then(|| view.topology().canonical_command(&proposal.command));
     let result = match canonical.as_deref().unwrap_or(&proposal.command) {
         Command::Assign(assign) => assign::one(view, assign, revision, now),
         Command::BatchAssign(batch) => assign::batch(view, batch, revision, now),

@@ -5,11 +5,6 @@
 use crate::migration::{Migrations, Phase, WaveState};
 use crate::{Command, EvidenceSource, Mapping, MemberEvent, MigrationAction, MigrationNo, Proposal};
 
-/// The first feature level that records the history.
-pub const HISTORY_LEVEL: u32 = 5;
-/// The first feature level whose history has registration IDs.
-pub const REGISTRATION_LEVEL: u32 = 6;
-
 /// The actor of the changes that Berth makes by itself.
 pub const OWN_ACTOR: &str = "berth";
 

@@ -27,6 +27,7 @@ pub mod history;
 pub mod hop;
 pub mod id;
 mod label;
+pub mod levels;
 pub mod limits;
 mod mapping;
 pub mod member_check;

@@ -28,7 +28,7 @@ use crate::risk::{Risk, RiskKind, Switch};
 use crate::{
     BATCH_DEVICES_MAX, Capacity, Command, Decision, DeviceId, HubName, HubNo, Labels, Mapping, ObjectKind,
     Proposal, Rejection, Revision, ScopeName, ScopeNo, Seats, Status, Timestamp, Topology, View, WaveNo,
-    decide,
+    decide, levels,
 };
 
 /// Maximum listed devices in a plan. The planner stores a hash of each to detect duplicates.
@@ -310,7 +310,7 @@ impl Planner {
             members: 0,
             digest: 0,
             enrollment_sample: EnrollmentSample::default(),
-            selects_retired: view.feature_level() >= 9,
+            selects_retired: view.feature_level() >= levels::RETIRED_MEMBERS,
             retired: 0,
             retired_sample: EnrollmentSample::default(),
             conflicts: BTreeMap::new(),

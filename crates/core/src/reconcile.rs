@@ -15,6 +15,7 @@ mod enrollment;
 mod judge;
 mod registry;
 mod scopes;
+mod trigger;
 mod without_dps;
 
 use std::collections::BTreeMap;
@@ -29,13 +30,11 @@ pub use enrollment::{
 };
 pub use judge::{judge, judge_connection, judge_group_row};
 pub use scopes::{OtherScope, judge_other_scope};
+pub use trigger::VerifyTrigger;
 pub use without_dps::{Presence, expected_move, locate};
 
 use crate::migration::MoveKind;
-use crate::{
-    Assign, DeviceId, EvidenceSource, HubName, HubNo, Mapping, MemberEvent, Scope, Status, Timestamp,
-    Topology,
-};
+use crate::{Assign, DeviceId, HubName, HubNo, Mapping, MemberEvent, Scope, Status, Timestamp, Topology};
 
 /// A registration must be this much newer than a mapping to override it. Clocks differ, and mappings store
 /// whole seconds.
@@ -137,40 +136,6 @@ impl ObservedIdentity {
 
 /// A device's identity at each hub that has been queried.
 pub type Identities = BTreeMap<HubNo, ObservedIdentity>;
-
-/// The reason for querying Azure.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum VerifyTrigger {
-    /// A client reported that a hub did not find the device.
-    Report,
-    /// A lookup found no mapping.
-    ReadThrough,
-    /// A sweep or other background work.
-    Sweep,
-    /// A request to compare one device, from an operator or an event.
-    Hint,
-    /// The status of the identity is in doubt. Queries the hub that DPS names, even if it is not the mapped one.
-    Revocation,
-    /// An arrival check for a migration member. Queries DPS only.
-    Move,
-}
-
-impl VerifyTrigger {
-    /// Returns true if the verification may retire a device. An app's call can come in the middle of a registration.
-    pub fn may_retire(self) -> bool {
-        matches!(self, Self::Sweep | Self::Hint | Self::Revocation)
-    }
-
-    /// Returns the evidence source to store with the result.
-    pub fn evidence(self) -> EvidenceSource {
-        match self {
-            Self::Report => EvidenceSource::Gateway,
-            Self::ReadThrough | Self::Sweep | Self::Hint | Self::Revocation | Self::Move => {
-                EvidenceSource::Dps
-            }
-        }
-    }
-}
 
 #[derive(Debug, Clone, Copy)]
 pub struct JudgeInput<'a> {

@@ -13,26 +13,7 @@ pub const REPLIES_MAX: u64 = 262_144;
 ///
 /// Every build must apply a log entry in the same way, during a rolling upgrade and when it replays an old log. Any
 /// change to the result of [`crate::decide`] or to a stored format must therefore check [`View::feature_level`].
-///
-/// - Level 1: the first release.
-/// - Level 2: learned registration IDs ([`crate::Learn`]), imports whose guessed registration ID is taken,
-///   hub name aliases, `;` in device IDs, abort rules for cut-overs, Traffic Manager steps for handovers, and
-///   pausing a settling handover.
-/// - Level 3: [`crate::Provenance`] in imports, the Azure hold after a restore, and resets of the log's clock.
-/// - Level 4: the [`crate::Routing`] endpoints of hubs.
-/// - Level 5: a member leaves its migration only if its hub changes. Members of unreleased waves can be instructed
-///   and can arrive. Evacuations from a lost source, [`crate::MemberEvent::Unsettled`], the [`crate::history`],
-///   [`crate::Precondition::UnchangedSince`] and [`crate::Command::BatchRemove`].
-/// - Level 6: [`crate::MigrationAction::Return`], [`crate::MigrationAction::SetNudge`], the [`crate::disconnect`] nudge,
-///   stragglers that Azure confirms after their migration has ended, registration IDs in the history, and the log's lineage.
-/// - Level 7: a hub that Azure reports is recorded even if it is closed or full. The limits on open and stored
-///   migrations do not apply to an evacuation.
-/// - Level 8: [`crate::MigrationAction::RecordUnreadable`], [`crate::MigrationAction::Remember`],
-///   changes of a device's scope, [`crate::Learn::overrides`],
-///   [retired](Mapping::is_retired) devices, and DPS evidence for the confirmed members of a cut-over.
-/// - Level 9: a retired device is [a member](crate::migration::Member::is_retired) of a migration. An operator's `complete`
-///   abandons a cut-over's failed Traffic Manager step.
-/// - Level 10: [`crate::Command::ClearScope`]. The origin of a retired device says whether [a move has chosen its hub](Mapping::is_retired_elsewhere).
+/// [`crate::levels`] names the rules of each level.
 pub const FEATURE_LEVEL: u32 = 10;
 
 /// Maximum time by which a request ID may be ahead of the leader's clock. Evicting an ID from the far future

@@ -46,7 +46,7 @@ impl MemberSteps {
         destination: HubNo,
         is_blocked: bool,
     ) -> QueryResult<(CheckObservation, Option<EnrollmentUpdate>)> {
-        let query = self.ids.device_query(VerifyTrigger::Move, device, epoch)?;
+        let query = self.ids.device_query(VerifyTrigger::Poll, device, epoch)?;
         if !has_destination(&self.term.directory.newest(), device, epoch, destination) {
             return Err(QueryError::superseded());
         }
@@ -103,7 +103,8 @@ impl MemberSteps {
         if identity == ObservedIdentity::Missing && is_untouched && mapping.status == Status::Assigned {
             // The device is deleted, or has moved before its turn. An instruction would delay its retirement by five
             // minutes, so the member awaits the proof.
-            let verification = self.verifier.verify_now(VerifyTrigger::Sweep, device, mapping.epoch).await;
+            let verification =
+                self.verifier.verify_now(VerifyTrigger::Background, device, mapping.epoch).await;
             match verification.unless_awaiting_proof().into_result() {
                 Ok(verification) if verification.finding == Finding::Changed => {
                     return Ok(CheckObservation::Changed);
@@ -142,12 +143,12 @@ impl MemberSteps {
 
     /// Reads a member's registration, and records the move if the device has changed hubs.
     pub async fn poll_member(&self, device: &DeviceId, epoch: Epoch) -> QueryResult<CheckObservation> {
-        let query = self.ids.device_query(VerifyTrigger::Move, device, epoch)?;
+        let query = self.ids.device_query(VerifyTrigger::Poll, device, epoch)?;
         self.term.azure.dps_gate(&query.scope).wait_for_spare(DPS_OPERATIONS).await?;
         let may_be_stale = self.verifier.is_in_flight(&query);
         let result = match self
             .verifier
-            .verify_for(VerifyTrigger::Move, device, epoch, RESPONSE_WAIT_MAX)
+            .verify_for(VerifyTrigger::Poll, device, epoch, RESPONSE_WAIT_MAX)
             .await
             .into_result()?
             .finding
@@ -163,12 +164,13 @@ impl MemberSteps {
             && !query.snapshot.migrations().is_unreachable(&query.mapping)
             && self.term.drifts.recorded(device, DriftAspect::Main).is_none()
         {
-            self.verifier.verify_now(VerifyTrigger::Sweep, device, epoch).await;
+            self.verifier.verify_now(VerifyTrigger::Background, device, epoch).await;
         }
         // A device with a fixed host name may have an enrollment that it never uses.
         if result == PollResult::NoHub(NoHubReason::Unassigned)
             && self.is_connected_ahead(&query).await
-            && self.verifier.verify_now(VerifyTrigger::Sweep, device, epoch).await.finding == Finding::Changed
+            && self.verifier.verify_now(VerifyTrigger::Background, device, epoch).await.finding
+                == Finding::Changed
         {
             return Ok(CheckObservation::Changed);
         }

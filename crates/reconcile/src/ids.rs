@@ -18,7 +18,7 @@ use berth_core::migration::Phase;
 use berth_core::reconcile::{ObservedRegistration, VerifyTrigger};
 use berth_core::{
     Assign, Command, DeviceId, Epoch, EvidenceSource, Learn, Mapping, Precondition, RegistrationId, Scope,
-    ScopeNo,
+    ScopeNo, levels,
 };
 use berth_store::machine::Snapshot;
 use parking_lot::Mutex;
@@ -38,7 +38,7 @@ pub(crate) const UNKNOWN_IDS_MAX: usize = CACHE_MAX / 2;
 
 /// A device's state at the start of a query.
 pub struct DeviceQuery {
-    pub purpose: VerifyTrigger,
+    pub trigger: VerifyTrigger,
     pub device: DeviceId,
     pub mapping: Mapping,
     pub scope: Scope,
@@ -90,7 +90,7 @@ impl RegistrationIds {
     /// Reads a device's state. Fails if its epoch has changed or it has no DPS.
     pub fn device_query(
         &self,
-        purpose: VerifyTrigger,
+        trigger: VerifyTrigger,
         device: &DeviceId,
         epoch: Epoch,
     ) -> QueryResult<DeviceQuery> {
@@ -100,7 +100,7 @@ impl RegistrationIds {
         let scope = served_scope(&snapshot, &mapping).map_err(QueryError::permanent)?.clone();
         let registration = self.known_registration(scope.no, device, Some(&mapping));
         let registration = registration.ok_or_else(|| QueryError::permanent(NO_REGISTRATION))?;
-        Ok(DeviceQuery { purpose, device: device.clone(), mapping, scope, registration, snapshot })
+        Ok(DeviceQuery { trigger, device: device.clone(), mapping, scope, registration, snapshot })
     }
 
     /// Returns the best known registration ID of a device after a scan of the scope.
@@ -256,7 +256,7 @@ pub(crate) fn holder(
 /// Builds the command that stores `ids`. Returns `None` if it would change nothing.
 fn learn_command(snapshot: &Snapshot, scope: &Scope, ids: &[(DeviceId, RegistrationId)]) -> Option<Command> {
     let mapping = |device: &DeviceId| snapshot.device(device).ok()?.filter(|m| m.scope == Some(scope.no));
-    if feature_level(snapshot) >= 2 {
+    if feature_level(snapshot) >= levels::LEARNED_IDS {
         let effective = ids.iter().filter(|(device, id)| match holder(snapshot, scope.no, id) {
             Some((_, holder)) => holder.registration_is_guess(),
             None => mapping(device).is_some(),

@@ -98,12 +98,12 @@ impl Verification {
         Self::new(Finding::Superseded, 0)
     }
 
-    /// Returns false if a verification for `purpose` would make more of an absence.
-    pub(crate) fn serves(&self, purpose: VerifyTrigger) -> bool {
-        if purpose == VerifyTrigger::Report {
+    /// Returns false if a verification for `trigger` would make more of an absence.
+    pub(crate) fn serves(&self, trigger: VerifyTrigger) -> bool {
+        if trigger.follows_hub_miss() {
             return !self.lacks_conclusion();
         }
-        !purpose.may_retire() || self.finding != Finding::negative(NoHubReason::Missing)
+        !trigger.may_retire() || self.finding != Finding::negative(NoHubReason::Missing)
     }
 
     /// Returns true for an absence that an app must not be told.

@@ -97,7 +97,7 @@ fn has_lost_confirmed_identity(mapping: &Mapping, identities: &Identities) -> bo
 
 fn any_trigger() -> impl Strategy<Value = VerifyTrigger> {
     prop::sample::select(
-        &[VerifyTrigger::Report, VerifyTrigger::ReadThrough, VerifyTrigger::Sweep, VerifyTrigger::Move][..],
+        &[VerifyTrigger::Report, VerifyTrigger::Lookup, VerifyTrigger::Background, VerifyTrigger::Poll][..],
     )
 }
 
@@ -471,7 +471,7 @@ proptest! {
         };
         // A record outlasts its identity, so it does not show by itself that a retired device has returned.
         let has_returned = |hub: &HubNo| match identities.get(hub) {
-            None if trigger != VerifyTrigger::Move => false,
+            None if trigger != VerifyTrigger::Poll => false,
             None | Some(ObservedIdentity::Unknown) => registration.follows(&moving),
             Some(identity) => identity.status().is_some(),
         };
@@ -607,7 +607,7 @@ proptest! {
             move_kind: None,
             registration: &registration,
             identities: &identities,
-            trigger: VerifyTrigger::Sweep,
+            trigger: VerifyTrigger::Background,
             now: Timestamp(NOW),
             feature_level: FEATURE_LEVEL,
         };

@@ -5,7 +5,7 @@ use std::borrow::Cow;
 use berth_core::migration::LEVEL_6_NEEDED;
 use berth_core::{
     Command, DeviceId, ItemRejection, MigrationAction, ObjectKind, ObjectPatch, Precondition, Rejection,
-    TopologyEdit,
+    TopologyEdit, levels,
 };
 use berth_store::machine::Snapshot;
 
@@ -19,7 +19,7 @@ pub(super) fn adapt(snapshot: &Snapshot, command: &mut Command) -> Result<(), Re
             step.action,
             MigrationAction::Return(_) | MigrationAction::SetNudge(_) | MigrationAction::Trial(_)
         )
-        && snapshot.cluster().is_none_or(|cluster| cluster.feature_level < 6)
+        && snapshot.cluster().is_none_or(|cluster| cluster.feature_level < levels::RETURNS)
     {
         return Err(Rejection::BadMigration {
             name: step.migration.to_string(),
@@ -27,7 +27,7 @@ pub(super) fn adapt(snapshot: &Snapshot, command: &mut Command) -> Result<(), Re
         });
     }
     if let Command::ClearScope(request) = command
-        && snapshot.cluster().is_none_or(|cluster| cluster.feature_level < 10)
+        && snapshot.cluster().is_none_or(|cluster| cluster.feature_level < levels::CLEAR_SCOPE)
     {
         let problem =
             "removing a scope needs feature level 10; retry ten minutes after the last node is upgraded";
@@ -39,26 +39,26 @@ pub(super) fn adapt(snapshot: &Snapshot, command: &mut Command) -> Result<(), Re
     }
     if let Command::CreateMigration(spec) = command
         && spec.is_source_lost
-        && snapshot.cluster().is_none_or(|cluster| cluster.feature_level < 5)
+        && snapshot.cluster().is_none_or(|cluster| cluster.feature_level < levels::LOST_SOURCE)
     {
         let problem = "a lost source needs feature level 5; upgrade all nodes and wait ten minutes";
         return Err(Rejection::BadMigration { name: spec.name.clone(), problem: problem.to_owned() });
     }
-    if snapshot.cluster().is_none_or(|cluster| cluster.feature_level < 5) {
+    if snapshot.cluster().is_none_or(|cluster| cluster.feature_level < levels::HISTORY) {
         check_level_4(command)?;
     }
     if let Command::Topology(edit) = command
-        && snapshot.cluster().is_none_or(|cluster| cluster.feature_level < 4)
+        && snapshot.cluster().is_none_or(|cluster| cluster.feature_level < levels::ROUTING)
     {
         check_no_routing(edit)?;
     }
     if let Command::BatchAssign(batch) = command
-        && snapshot.cluster().is_none_or(|cluster| cluster.feature_level < 3)
+        && snapshot.cluster().is_none_or(|cluster| cluster.feature_level < levels::PROVENANCE)
     {
         // Older nodes cannot decode a provenance.
         batch.iter_mut().for_each(|assign| assign.provenance = None);
     }
-    if snapshot.cluster().is_some_and(|cluster| cluster.feature_level >= 2) {
+    if snapshot.cluster().is_some_and(|cluster| cluster.feature_level >= levels::HOST_ALIASES) {
         return Ok(());
     }
     if let Cow::Owned(canonical) = snapshot.topology().canonical_command(command) {

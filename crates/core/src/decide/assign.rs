@@ -8,7 +8,7 @@ use crate::migration::{Member, MemberOutcome};
 use crate::{
     Assign, BATCH_DEVICES_MAX, CASE_VARIANTS_MAX, Delta, DeviceId, Epoch, Evidence, EvidenceSource, HubName,
     HubNo, ItemRejection, LabelSetNo, Labels, Mapping, ObjectKind, Origin, Outcome, PlaceState, Precondition,
-    Registration, RegistrationId, Rejection, Revision, ScopeNo, SoftLimit, Status, Timestamp, View,
+    Registration, RegistrationId, Rejection, Revision, ScopeNo, SoftLimit, Status, Timestamp, View, levels,
 };
 
 /// Label set numbers have 16 bits. Number 0 is the empty set.
@@ -120,9 +120,9 @@ impl<'v, V: View> AssignBatch<'v, V> {
             None => current.as_ref().and_then(|m| m.hub),
         };
         let new_hub = hub.filter(|&hub| current.as_ref().and_then(|m| m.hub) != Some(hub));
-        let provenance = assign.provenance.filter(|_| self.view.feature_level() >= 3);
+        let provenance = assign.provenance.filter(|_| self.view.feature_level() >= levels::PROVENANCE);
         let is_recreated = provenance.is_some() && current.is_none();
-        let is_observed = assign.evidence.is_observer() && self.view.feature_level() >= 7;
+        let is_observed = assign.evidence.is_observer() && self.view.feature_level() >= levels::OBSERVED_HUBS;
         // States and limits restrict the hubs that Berth chooses. They do not restrict the facts that it records.
         let is_fact = is_recreated || is_observed;
         if let Some(hub) = new_hub
@@ -161,7 +161,7 @@ impl<'v, V: View> AssignBatch<'v, V> {
         }
         let is_retirement = status == Status::Unassigned
             && assign.evidence == EvidenceSource::Dps
-            && self.view.feature_level() >= 8;
+            && self.view.feature_level() >= levels::RETIREMENT;
         let (epoch, origin, evidence) = match (&current, kind) {
             // An observed status says nothing about the hub. Keep the evidence, or a stale DPS response could
             // later override an operator's assignment.
@@ -189,7 +189,10 @@ impl<'v, V: View> AssignBatch<'v, V> {
             };
             if let Some(current) = &current {
                 self.update_membership(assign, current, &mut mapping);
-                if is_retirement && kind == ChangeKind::Moved && self.view.feature_level() >= 10 {
+                if is_retirement
+                    && kind == ChangeKind::Moved
+                    && self.view.feature_level() >= levels::RETIRED_ELSEWHERE
+                {
                     mark_retirement(&mut mapping);
                 }
             }
@@ -201,12 +204,12 @@ impl<'v, V: View> AssignBatch<'v, V> {
     /// Removes the device from its migration if its hub changes. Below feature level 5, any change does.
     fn update_membership(&mut self, assign: &Assign, current: &Mapping, after: &mut Mapping) {
         let (Some(member), Some(old_hub)) = (&current.member, current.hub) else { return };
-        if after.is_retired() && self.view.feature_level() == 8 {
+        if after.is_retired() && self.view.feature_level() == levels::RETIREMENT {
             return self.ledger.leave(&assign.device, member, old_hub, MemberOutcome::Removed);
         }
-        if after.hub == current.hub && self.view.feature_level() >= 5 {
+        if after.hub == current.hub && self.view.feature_level() >= levels::LASTING_MEMBERSHIP {
             let source_origin = if old_hub == member.source { after.origin } else { member.source_origin };
-            let is_retired = after.is_retired() && self.view.feature_level() >= 9;
+            let is_retired = after.is_retired() && self.view.feature_level() >= levels::RETIRED_MEMBERS;
             let is_settled = member.is_settled && is_retired == member.is_retired;
             after.member = Some(Member { source_origin, is_retired, is_settled, ..*member });
             // An update without a change would still write the counters, which earlier levels did not do.
@@ -317,7 +320,7 @@ impl<'v, V: View> AssignBatch<'v, V> {
             if let Some(holder) = holder {
                 // The import named no ID, and the guess belongs to another device. The real ID is learned later.
                 let is_guess = assign.registration.is_none() && assign.evidence == EvidenceSource::Import;
-                if is_guess && self.view.feature_level() >= 2 {
+                if is_guess && self.view.feature_level() >= levels::LEARNED_IDS {
                     return Ok((Some(scope), Registration::None));
                 }
                 return Err(Rejection::RegistrationTaken {
@@ -333,7 +336,7 @@ impl<'v, V: View> AssignBatch<'v, V> {
     /// Two tenants can share a device ID, so only Azure's evidence or an undo takes a device from its scope.
     fn may_change_scope(&self, assign: &Assign) -> bool {
         let is_undo = matches!(assign.precondition, Precondition::UnchangedSince(_));
-        (assign.evidence.is_observer() || is_undo) && self.view.feature_level() >= 8
+        (assign.evidence.is_observer() || is_undo) && self.view.feature_level() >= levels::SCOPE_CHANGES
     }
 
     fn scope_name(&self, no: ScopeNo) -> String {
@@ -344,7 +347,9 @@ impl<'v, V: View> AssignBatch<'v, V> {
     fn merge_labels(&mut self, current: &Mapping, added: &Labels) -> Result<LabelSetNo, Rejection> {
         let existing = self.view.label_set(current.labels).into_iter().flat_map(Labels::iter);
         match Labels::parse(existing.chain(added.iter())) {
-            Ok(merged) if current.member.is_none() || self.view.feature_level() >= 5 => {
+            Ok(merged)
+                if current.member.is_none() || self.view.feature_level() >= levels::LASTING_MEMBERSHIP =>
+            {
                 self.label_set(&merged)
             }
             _ => Ok(current.labels),

@@ -1,6 +1,8 @@
 //! Deduplicates proposals by request ID.
 
-use crate::{Decision, Delta, Outcome, Proposal, REQUEST_ID_AHEAD_MS_MAX, Rejection, Reply, Timestamp, View};
+use crate::{
+    Decision, Delta, Outcome, Proposal, REQUEST_ID_AHEAD_MS_MAX, Rejection, Reply, Timestamp, View, levels,
+};
 
 /// Maximum list entries in a stored outcome, so that a reply fits in one stored value.
 const REPLY_LINES_MAX: usize = 4;
@@ -23,8 +25,9 @@ pub(super) fn check(view: &impl View, proposal: &Proposal, now: Timestamp) -> Op
     }
     let is_ahead = |time: Timestamp, of: Timestamp| time.0 > of.0.saturating_add(REQUEST_ID_AHEAD_MS_MAX);
     // After a clock reset, the expiry cutoff can be in the future. Accept IDs just past it, or none would be valid.
-    let cutoff =
-        view.replies_evicted_until().filter(|&until| view.feature_level() >= 3 && is_ahead(until, now));
+    let cutoff = view
+        .replies_evicted_until()
+        .filter(|&until| view.feature_level() >= levels::CLOCK_RESET && is_ahead(until, now));
     let now = cutoff.unwrap_or(now);
     if is_ahead(made, now) {
         return Some(Decision::Rejected(Rejection::RequestIdAhead { request_id: id.to_string(), made, now }));

@@ -17,7 +17,7 @@ use crate::migration::{
 };
 use crate::{
     Delta, HubNo, MigrationAction, MigrationNo, MigrationStep, ObjectKind, Outcome, Proposal, Rejection,
-    Revision, SoftLimit, Timestamp, View,
+    Revision, SoftLimit, Timestamp, View, levels,
 };
 
 pub(crate) use create::check_target;
@@ -63,7 +63,7 @@ pub(super) fn step(
             context.roll_back(&Rollback { at_once: *at_once, ..Rollback::default() })
         }
         MigrationAction::Return(_) | MigrationAction::SetNudge(_) | MigrationAction::Trial(_)
-            if view.feature_level() < 6 =>
+            if view.feature_level() < levels::RETURNS =>
         {
             Err(context.invalid(LEVEL_6_NEEDED.to_owned()))
         }
@@ -121,7 +121,7 @@ impl<'v, V: View> StepContext<'v, V> {
     }
 
     fn record_unreadable(&self, hubs: &[HubNo]) -> DecideResult {
-        if self.view.feature_level() < 8 || hubs.len() > UNREADABLE_HUBS_MAX {
+        if self.view.feature_level() < levels::MEMOS || hubs.len() > UNREADABLE_HUBS_MAX {
             let problem = format!(
                 "a list of unreadable hubs needs feature level 8, and has at most {UNREADABLE_HUBS_MAX}"
             );
@@ -136,7 +136,7 @@ impl<'v, V: View> StepContext<'v, V> {
 
     /// Keeps the migration's revision, so that it fails no operator's conditional step.
     fn remember(&self, memo: &Memo) -> DecideResult {
-        if self.view.feature_level() < 8 {
+        if self.view.feature_level() < levels::MEMOS {
             return Err(self.invalid("a memo needs feature level 8".to_owned()));
         }
         let (outcome, _) = self.accept(self.draft(), Vec::new())?;
@@ -153,7 +153,7 @@ impl<'v, V: View> StepContext<'v, V> {
     fn enter_with_reason(&self, draft: &mut StepDraft<'v, V>, phase: Phase, reason: &str) {
         let Some(head) = draft.ledger.head(self.no()) else { return };
         if phase == Phase::RollingBack && head.phase != phase {
-            head.confirms_returns |= self.view.feature_level() >= 6;
+            head.confirms_returns |= self.view.feature_level() >= levels::RETURNS;
             head.unreadable_hubs = None;
         }
         head.phase = phase;
@@ -232,6 +232,8 @@ fn entry_to_evict(history: &BTreeMap<u32, PhaseChange>, feature_level: u32) -> O
         return None;
     }
     let mut pairs = history.values().zip(history.iter().skip(1)).skip(HISTORY_PINNED - 1);
-    let remark = pairs.find(|(previous, (_, entry))| feature_level >= 2 && previous.phase == entry.phase);
+    let remark = pairs.find(|(previous, (_, entry))| {
+        feature_level >= levels::MIGRATION_OPTIONS && previous.phase == entry.phase
+    });
     remark.map(|(_, (at, _))| *at).or_else(|| history.keys().nth(HISTORY_PINNED).copied())
 }

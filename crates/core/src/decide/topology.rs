@@ -17,7 +17,7 @@ use crate::topology::edit::{
 use crate::{
     Capacity, Cost, Delta, DiffAction, DiffEntry, FieldChange, Hub, HubNo, Labels, ObjectKind, Outcome,
     PlaceState, Rejection, RepairRule, Revision, Route, Scope, ScopeNo, Seats, SoftLimit, Stamp, StampName,
-    StampNo, Tier, Topology, TopologyChange, View,
+    StampNo, Tier, Topology, TopologyChange, View, levels,
 };
 
 const LINKED_HUBS_MAX: usize = 100;
@@ -219,7 +219,7 @@ impl<V: View> TopologyDraft<'_, V> {
         set(&mut hub.capacity.hard, &patch.capacity_hard);
         set(&mut hub.tier, &patch.tier);
         set(&mut hub.units, &patch.units);
-        if self.view.feature_level() >= 4 {
+        if self.view.feature_level() >= levels::ROUTING {
             set(&mut hub.routing, &patch.routing);
             crate::check_routing(&hub.routing).map_err(|e| invalid(kind, name, e.to_string()))?;
         }

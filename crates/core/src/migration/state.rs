@@ -9,7 +9,7 @@ use super::{
 use crate::disconnect::Trial;
 use crate::{
     ChunkNo, DeviceId, Hub, HubNo, Mapping, MigrationNo, PlaceState, Revision, RouteKey, StampNo, Timestamp,
-    Topology, WaveNo,
+    Topology, WaveNo, levels,
 };
 
 /// Maximum stored migrations, including ended ones. All are held in memory. Evacuations may exceed it.
@@ -363,7 +363,7 @@ impl Migration {
             Phase::Cancelling => self.head.finalized_chunks == 0,
             phase => !phase.is_terminal() && phase != Phase::Completing,
         };
-        is_open && feature_level >= 5
+        is_open && feature_level >= levels::EARLY_MOVES
     }
 
     /// Counts the source-target pairs over all waves.

@@ -7,12 +7,12 @@ use super::registry::{Location, Unread};
 use super::{
     ASSIGNING_TTL_MS, CLOCK_SKEW_MARGIN_MS, Drift, DriftClass, DriftSide, HubLoss, JudgeInput,
     LISTED_ABSENCE_MS, MEMBER_ABSENCE_MS, NEGATIVE_TTL_MS, NoHubReason, ObservedIdentity,
-    ObservedRegistration, Verdict, VerifyTrigger,
+    ObservedRegistration, Verdict,
 };
 use crate::migration::{Member, MoveKind};
 use crate::{
     Assign, DeviceId, EvidenceSource, Hub, HubName, HubNo, Mapping, MemberEvent, Origin, Precondition,
-    RegistrationId, RepairRule, Status, Timestamp, Topology,
+    RegistrationId, RepairRule, Status, Timestamp, Topology, levels,
 };
 
 type Judgement = Result<Verdict, Unread>;
@@ -95,7 +95,8 @@ impl KnownDevice<'_> {
         };
         Ok(match identity {
             ObservedIdentity::Unknown => {
-                self.input.registration.follows(self.mapping) || self.input.feature_level < 8
+                self.input.registration.follows(self.mapping)
+                    || self.input.feature_level < levels::CUT_OVER_EVIDENCE
             }
             identity => identity != ObservedIdentity::Missing,
         })
@@ -180,7 +181,7 @@ impl KnownDevice<'_> {
 
     /// Returns the verdict for a device that is retired, or must be. DPS names its mapped hub or none.
     fn judge_retirement(&self, identity: ObservedIdentity) -> Result<Option<Verdict>, Unread> {
-        if self.input.feature_level < 8 || identity.status().is_some() {
+        if self.input.feature_level < levels::RETIREMENT || identity.status().is_some() {
             return Ok(None);
         }
         let is_missing = identity == ObservedIdentity::Missing;
@@ -289,7 +290,7 @@ impl KnownDevice<'_> {
             return Ok(self.input.identity(hub)?.status().unwrap_or(Status::Disabled));
         }
         // Registry calls are scarce, so the identity is read only if it is likely to matter.
-        if self.input.trigger == VerifyTrigger::Revocation || self.input.identities.contains_key(&hub) {
+        if self.input.trigger.reads_assigned_hub() || self.input.identities.contains_key(&hub) {
             return Ok(self.input.identity(hub)?.status().unwrap_or(Status::Assigned));
         }
         Ok(Status::Assigned)
@@ -385,7 +386,7 @@ impl KnownDevice<'_> {
         match self.moving_member() {
             Some(_) if status == Status::Assigned => Verdict::Moved(MemberEvent::Online),
             // An assignment would end the membership.
-            Some(_) if self.input.feature_level < 5 => {
+            Some(_) if self.input.feature_level < levels::LASTING_MEMBERSHIP => {
                 Verdict::Negative { kind: NoHubReason::Disabled, ttl_ms: NEGATIVE_TTL_MS, drift: None }
             }
             _ => self.write(None, status, evidence),

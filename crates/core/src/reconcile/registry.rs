@@ -1,6 +1,6 @@
 //! Locates a device by its identities in the hubs' registries.
 
-use super::{JudgeInput, ObservedIdentity, Verdict, VerifyTrigger};
+use super::{JudgeInput, ObservedIdentity, Verdict};
 use crate::{Hub, HubNo, Topology};
 
 /// A registry that the caller must query before a rule can decide.
@@ -24,7 +24,7 @@ impl JudgeInput<'_> {
     pub(super) fn identity(&self, hub: HubNo) -> Result<ObservedIdentity, Unread> {
         match self.identities.get(&hub) {
             Some(identity) => Ok(*identity),
-            None if self.trigger == VerifyTrigger::Move => Ok(ObservedIdentity::Unknown),
+            None if !self.trigger.is_full_check() => Ok(ObservedIdentity::Unknown),
             None => Err(Unread(hub)),
         }
     }

@@ -7,6 +7,7 @@ use super::registry::Unread;
 use super::{Drift, DriftClass, DriftSide, JudgeInput, ObservedIdentity, ObservedRegistration, Verdict};
 use crate::{
     Assign, EvidenceSource, Hub, Mapping, Origin, Precondition, RegistrationId, RepairRule, Status, Topology,
+    levels,
 };
 
 /// The facts that [`judge_other_scope`] needs besides the other scope's registration.
@@ -56,8 +57,9 @@ impl Rival<'_> {
         }
         // An enabled identity at the new hub would end a revocation.
         let is_revoked = mapping.status == Status::Disabled;
-        let can_store =
-            is_linked && !is_revoked && (mapping.scope.is_none() || self.input.feature_level >= 8);
+        let can_store = is_linked
+            && !is_revoked
+            && (mapping.scope.is_none() || self.input.feature_level >= levels::SCOPE_CHANGES);
         if self.other.is_new && can_store && !self.topology.is_offline(self.hub) {
             return Ok(self.write(Status::Assigned));
         }

@@ -216,7 +216,7 @@ impl StragglerChecks {
             dps_address(&self.term.directory.newest(), device, mapping).map(|(scope, _)| scope.clone());
         let Ok(scope) = scope else {
             if need == Need::Arrival {
-                self.verifier.verify_without_dps(VerifyTrigger::Sweep, device, mapping).await?;
+                self.verifier.verify_without_dps(VerifyTrigger::Background, device, mapping).await?;
             }
             return Ok(true);
         };
@@ -230,9 +230,9 @@ impl StragglerChecks {
         self.term.azure.dps_gate(&scope).wait_for_spare(DPS_OPERATIONS).await?;
         // DPS alone shows an arrival, and a registry has a tenth of its budget.
         let trigger = if need == Need::Arrival && schedule.is_first {
-            VerifyTrigger::Move
+            VerifyTrigger::Poll
         } else {
-            VerifyTrigger::Sweep
+            VerifyTrigger::Background
         };
         let proof = match self.verifier.verify_now(trigger, device, mapping.epoch).await.into_result() {
             // The hub is read only if DPS agrees with the mapping.

@@ -223,9 +223,9 @@ impl Watcher {
             if !is_connected && !has_turn {
                 continue;
             }
-            let purpose = if watched.is_expected { VerifyTrigger::Move } else { VerifyTrigger::Sweep };
+            let trigger = if watched.is_expected { VerifyTrigger::Poll } else { VerifyTrigger::Background };
             let result =
-                self.leader.verifier.verify_without_dps(purpose, &watched.device, &watched.mapping).await;
+                self.leader.verifier.verify_without_dps(trigger, &watched.device, &watched.mapping).await;
             if result.is_ok_and(|verification| verification.finding == Finding::Changed) {
                 has_moved = true;
             } else if !is_connected {

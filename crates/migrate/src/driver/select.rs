@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use berth_core::migration::{MemberSource, MigrationSpec, Phase, Population, Selector};
-use berth_core::{DeviceId, MigrationAction, MigrationNo, Rejection, counted};
+use berth_core::{DeviceId, MigrationAction, MigrationNo, Rejection, counted, levels};
 use berth_reconcile::feature_level;
 use berth_store::machine::{RowDamage, Snapshot};
 
@@ -183,7 +183,7 @@ fn scan_pages(
             };
             if selector.matches(snapshot.topology(), &device, &mapping, labels) {
                 let member = mapping.member;
-                if mapping.is_retired() && feature_level(snapshot) < 9 {
+                if mapping.is_retired() && feature_level(snapshot) < levels::RETIRED_MEMBERS {
                     exceptions.retired += 1;
                 } else if member.is_some_and(|member| !snapshot.migrations().can_take_over(&member, no)) {
                     exceptions.skipped += 1;

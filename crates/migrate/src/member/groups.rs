@@ -90,7 +90,7 @@ impl Groups {
         epoch: Epoch,
         destination: HubNo,
     ) -> QueryResult<CheckObservation> {
-        let query = self.ids.device_query(VerifyTrigger::Move, device, epoch)?;
+        let query = self.ids.device_query(VerifyTrigger::Poll, device, epoch)?;
         let topology = query.snapshot.topology();
         let hub = topology.hub(destination).ok_or_else(QueryError::superseded)?;
         let lever = |group: &GroupRow| self.group_lever(topology, &query.scope, group, hub);
@@ -220,7 +220,7 @@ impl Groups {
 
     /// Stores the group of a member that waits for it to be pointed.
     pub async fn remember_blocked(&self, device: &DeviceId, epoch: Epoch, is_rollback: bool) -> Option<()> {
-        let query = self.ids.device_query(VerifyTrigger::Move, device, epoch).ok()?;
+        let query = self.ids.device_query(VerifyTrigger::Poll, device, epoch).ok()?;
         let member = query.mapping.member?;
         let scope = query.scope.no;
         let groups = self.scopes.lock().get(&scope).cloned()?;

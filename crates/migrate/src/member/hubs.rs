@@ -9,7 +9,7 @@ use berth_core::member_check::{KnownHub, KnownHubs, MoveDirection};
 use berth_core::migration::{Migration, Phase, UNREADABLE_HUBS_MAX};
 use berth_core::risk::{Risk, RiskKind};
 use berth_core::{
-    Command, Hub, HubName, HubNo, MigrationAction, MigrationNo, MigrationStep, PlaceState, Topology,
+    Command, Hub, HubName, HubNo, MigrationAction, MigrationNo, MigrationStep, PlaceState, Topology, levels,
 };
 use berth_io::shell;
 use berth_reconcile::{Leader, feature_level};
@@ -36,7 +36,7 @@ pub async fn probe_hubs(leader: &Leader, no: MigrationNo) -> KnownHubs {
         numbers.extend(lost.map(|hub| hub.no));
     }
     let hubs = Vec::from_iter(numbers.into_iter().filter_map(|no| topology.hub(no)));
-    let is_starting = migration.head.unreadable_hubs.is_none() && feature_level(&snapshot) >= 8;
+    let is_starting = migration.head.unreadable_hubs.is_none() && feature_level(&snapshot) >= levels::MEMOS;
     let may_be_lost = |hub| migration.spec.declares_lost(topology, hub) || migration.has_switched_back();
     let probes = hubs.iter().map(|hub| probe(leader, hub, is_starting && may_be_lost(hub)));
     stream::iter(Vec::from_iter(probes)).buffer_unordered(PROBES_MAX).count().await;
@@ -66,7 +66,7 @@ pub async fn probe_rollbacks(moves: Arc<Moves>) {
             let is_unrecorded = migration.has_switched_back() && migration.head.unreadable_hubs.is_none();
             if !is_unrecorded
                 || !migration.is_recent(now_ms, ROLLBACK_PROBED_FOR_MS)
-                || feature_level(&snapshot) < 8
+                || feature_level(&snapshot) < levels::MEMOS
             {
                 continue;
             }

@@ -37,7 +37,7 @@ impl MemberSteps {
         epoch: Epoch,
         destination: HubNo,
     ) -> QueryResult<(CheckObservation, Option<RegistrationRecord>)> {
-        let query = self.ids.device_query(VerifyTrigger::Move, device, epoch)?;
+        let query = self.ids.device_query(VerifyTrigger::Poll, device, epoch)?;
         let DeviceQuery { scope, registration, .. } = &query;
         let azure = &self.term.azure;
         // The deletion must follow at once, because each registration attempt changes the etag.
@@ -68,7 +68,7 @@ impl MemberSteps {
         destination: HubNo,
         record: &RegistrationRecord,
     ) -> QueryResult<CheckObservation> {
-        let query = self.ids.device_query(VerifyTrigger::Move, device, epoch)?;
+        let query = self.ids.device_query(VerifyTrigger::Poll, device, epoch)?;
         if self.is_spared(&query, record).await {
             return Ok(CheckObservation::Changed);
         }

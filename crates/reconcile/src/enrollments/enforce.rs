@@ -56,7 +56,7 @@ impl Enrollments {
     ///
     /// At most one write takes effect per device and epoch: this leader caches it, and a later leader reads it.
     pub(crate) async fn try_enforce(&self, device: &DeviceId, epoch: Epoch) -> QueryResult<bool> {
-        let query = self.ids.device_query(VerifyTrigger::Sweep, device, epoch)?;
+        let query = self.ids.device_query(VerifyTrigger::Background, device, epoch)?;
         let (scope, mapping, migrations) = (&query.scope, &query.mapping, query.snapshot.migrations());
         let hub = migrations.hub_to_register_at(mapping).filter(|hub| scope.linked_hubs.contains(hub));
         let Some(hub) = hub.and_then(|no| query.snapshot.topology().hub(no)) else {

@@ -114,7 +114,7 @@ impl Reconciler {
     }
 
     async fn check_arrival(&self, leader: &Leader, device: &DeviceId, mapping: &Mapping) -> QueryResult<()> {
-        let verification = leader.verifier.verify_without_dps(VerifyTrigger::Move, device, mapping).await?;
+        let verification = leader.verifier.verify_without_dps(VerifyTrigger::Poll, device, mapping).await?;
         if verification.finding == Finding::Changed {
             self.offline_reads.lock().bucket(None, self.clock.now_ms()).refund(1);
         }

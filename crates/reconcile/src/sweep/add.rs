@@ -3,6 +3,7 @@
 use berth_core::reconcile::{ObservedRegistration, OtherScope, Verdict, judge, judge_other_scope};
 use berth_core::{
     Assign, Evidence, EvidenceSource, Mapping, Precondition, Provenance, RegistrationId, Scope, Timestamp,
+    levels,
 };
 use berth_store::machine::Snapshot;
 
@@ -40,7 +41,7 @@ impl SweepRun {
     /// Like an export, the listings can miss a recent move. Any DPS record overrides an import.
     pub(super) fn as_import(&self, snapshot: &Snapshot, mut assign: Assign) -> Assign {
         assign.evidence = EvidenceSource::Import;
-        if feature_level(snapshot) >= 7 {
+        if feature_level(snapshot) >= levels::OBSERVED_HUBS {
             // A provenance exempts the device from its hub's state and limits, like one that DPS has confirmed.
             let evidence = Evidence { source: assign.evidence, at: Timestamp(self.term.clock.now_ms()) };
             assign.provenance = Some(Provenance { origin: assign.origin, evidence, had_scope: true });

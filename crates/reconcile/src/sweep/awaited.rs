@@ -51,7 +51,7 @@ impl SweepRun {
         }
         if self.verifier.is_at_epoch(device, mapping.epoch) {
             let snapshot = self.term.directory.newest();
-            let verification = self.verify(VerifyTrigger::Sweep, &snapshot, device, mapping).await?;
+            let verification = self.verify(VerifyTrigger::Background, &snapshot, device, mapping).await?;
             if self.verifier.is_at_epoch(device, mapping.epoch) {
                 self.count(device, Some(mapping), &verification.unless_awaiting_proof());
                 return Ok(());

@@ -25,7 +25,7 @@ impl SweepRun {
     ) -> Result<(), SweepError> {
         let device = &row.device;
         let is_revoked = row.identity == ObservedIdentity::Disabled;
-        let purpose = if is_revoked { VerifyTrigger::Revocation } else { VerifyTrigger::Sweep };
+        let trigger = if is_revoked { VerifyTrigger::Revocation } else { VerifyTrigger::Background };
         if is_first_visit {
             self.update_report(|report| report.verified += 1);
         }
@@ -50,7 +50,7 @@ impl SweepRun {
                 return Ok(());
             }
             let verification = match &mapping {
-                Some(mapping) => self.verify(purpose, &snapshot, device, mapping).await?,
+                Some(mapping) => self.verify(trigger, &snapshot, device, mapping).await?,
                 None => self.search_linked_scopes(&snapshot, device, no).await?,
             };
             if verification.awaits_proof

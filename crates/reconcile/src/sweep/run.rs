@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use berth_core::reconcile::Drift;
-use berth_core::{DeviceId, HubName, Revision, ScopeNo};
+use berth_core::{DeviceId, HubName, Revision, ScopeNo, levels};
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use parking_lot::Mutex;
@@ -115,7 +115,7 @@ pub(crate) async fn run_sweep(
     run.update_forecast(|_| ());
     let has_restored_members = is_requested
         && snapshot.meta().azure_hold.is_some()
-        && feature_level(&snapshot) >= 5
+        && feature_level(&snapshot) >= levels::EARLY_MOVES
         && snapshot.migrations().open().next().is_some();
     let restored = if has_restored_members { plan.clone() } else { Vec::new() };
     let targets = Vec::from_iter(plan.iter().map(|plan| plan.target));

@@ -10,7 +10,7 @@ use berth_core::migration::{Member, Migration, Phase, Population};
 use berth_core::reconcile::{Drift, DriftClass, DriftSide};
 use berth_core::{
     Assign, Backoff, DeviceId, EvidenceSource, Hub, HubName, Mapping, Origin, Precondition, RegistrationId,
-    Scope, ScopeNo, Status, Topology,
+    Scope, ScopeNo, Status, Topology, levels,
 };
 use berth_store::machine::Snapshot;
 
@@ -234,7 +234,7 @@ impl SweepRun {
         };
         let snapshot = self.term.directory.newest();
         // With the evidence of DPS, a boxed device counts as retired, so no move waits for it.
-        let is_boxed = status == Status::Unassigned && feature_level(&snapshot) >= 9;
+        let is_boxed = status == Status::Unassigned && feature_level(&snapshot) >= levels::RETIRED_MEMBERS;
         let assign = if is_boxed { assign } else { self.as_import(&snapshot, assign) };
         (assign, Suspect::Unmapped(device.clone(), id.clone(), scope.no))
     }

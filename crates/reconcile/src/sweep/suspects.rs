@@ -119,7 +119,8 @@ impl SweepRun {
         mapping: &Mapping,
     ) -> Result<(), SweepError> {
         self.update_report(|report| report.verified += 1);
-        let verification = self.verify(VerifyTrigger::Sweep, snapshot, suspect.device(), mapping).await?;
+        let verification =
+            self.verify(VerifyTrigger::Background, snapshot, suspect.device(), mapping).await?;
         if verification.awaits_proof {
             self.await_proof(suspect.device(), mapping, None);
         }
@@ -162,13 +163,13 @@ impl SweepRun {
     /// Verifies a device that is in the directory.
     pub(super) async fn verify(
         &self,
-        purpose: VerifyTrigger,
+        trigger: VerifyTrigger,
         snapshot: &Snapshot,
         device: &DeviceId,
         mapping: &Mapping,
     ) -> Result<Verification, SweepError> {
         let verify =
-            || async { self.verifier.verify_now(purpose, device, mapping.epoch).await.into_result() };
+            || async { self.verifier.verify_now(trigger, device, mapping.epoch).await.into_result() };
         let verification = self
             .retry(&self.device_cost(snapshot, mapping), verify)
             .await?
@@ -224,7 +225,7 @@ impl SweepRun {
         let search = || async {
             let deadline = self.term.clock.instant() + VERIFY_WAIT_MAX;
             self.verifier
-                .search_scope(VerifyTrigger::Sweep, device, registration.clone(), scope, deadline)
+                .search_scope(VerifyTrigger::Background, device, registration.clone(), scope, deadline)
                 .await
                 .into_result()
         };
@@ -274,7 +275,7 @@ impl SweepRun {
             return Ok(());
         }
 
-        let Ok(query) = self.ids.device_query(VerifyTrigger::Sweep, device, mapping.epoch) else {
+        let Ok(query) = self.ids.device_query(VerifyTrigger::Background, device, mapping.epoch) else {
             return Ok(());
         };
         match self.term.azure.registration(&query.scope, &query.registration, Priority::Immediate).await {

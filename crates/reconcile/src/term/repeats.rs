@@ -42,7 +42,7 @@ impl Work {
     fn trigger(self) -> Option<VerifyTrigger> {
         match self {
             Self::Verification(trigger) => Some(trigger),
-            Self::DeferredEvent => Some(VerifyTrigger::Hint),
+            Self::DeferredEvent => Some(VerifyTrigger::Reconcile),
             Self::Backlog => Some(VerifyTrigger::Report),
             Self::Placement { .. } => None,
         }
@@ -53,10 +53,7 @@ impl Work {
 ///
 /// An app's report retires nothing. A sweep is more cautious than an event, and runs on spare budget.
 fn replaces(trigger: VerifyTrigger, queued: VerifyTrigger) -> bool {
-    match queued {
-        VerifyTrigger::Hint => trigger == VerifyTrigger::Hint,
-        _ => trigger.may_retire() || !queued.may_retire(),
-    }
+    if queued.is_requested() { trigger.is_requested() } else { trigger.may_retire() || !queued.may_retire() }
 }
 
 /// The checks that need the same budgets. First checks sort before repeats.
@@ -158,7 +155,7 @@ impl Repeats {
     /// Schedules the check of an event that has got no result, unless the device awaits such a check already.
     pub(crate) fn defer_event(&mut self, device: &DeviceId, mapping: &Mapping, now: Duration) {
         let queued = self.get(device, mapping.epoch).map(|entry| entry.lane.work.trigger());
-        if !matches!(queued, Some(None | Some(VerifyTrigger::Hint))) {
+        if !matches!(queued, Some(None | Some(VerifyTrigger::Reconcile))) {
             self.schedule(device, mapping, Work::DeferredEvent, 0, now + VERIFICATION_DELAYS.delay(0));
         }
     }

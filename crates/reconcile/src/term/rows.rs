@@ -31,7 +31,7 @@ impl Term {
             move_kind: None,
             registration,
             identities: &Identities::new(),
-            trigger: VerifyTrigger::Sweep,
+            trigger: VerifyTrigger::Background,
             absent_ms: 0,
             now: Timestamp(self.clock.now_ms()),
             feature_level: feature_level(snapshot),

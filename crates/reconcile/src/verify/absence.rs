@@ -27,7 +27,7 @@ const REFUSED_TTL: Duration = Duration::from_secs(30);
 
 /// The readings of one verification.
 pub(super) struct Check {
-    pub(super) purpose: VerifyTrigger,
+    pub(super) trigger: VerifyTrigger,
     pub(super) readings: Readings,
     /// The judges share these.
     pub(super) identities: Identities,
@@ -47,9 +47,9 @@ pub(super) struct Check {
 }
 
 impl Check {
-    pub(super) fn new(purpose: VerifyTrigger, started_ms: u64) -> Self {
+    pub(super) fn new(trigger: VerifyTrigger, started_ms: u64) -> Self {
         Self {
-            purpose,
+            trigger,
             readings: Readings { started_ms, ..Readings::default() },
             identities: Identities::new(),
             hub_read_ms: started_ms,
@@ -153,7 +153,7 @@ impl Verifier {
         // it, because a standby has one for every device.
         if check.readings.dps != DpsReading::Absent
             || check.readings.movement == Movement::Expected
-            || query.purpose.may_retire()
+            || query.trigger.may_retire()
         {
             check.exempt_other_hubs();
             return Ok(());
@@ -166,7 +166,7 @@ impl Verifier {
             let is_needless = match check.identities.get(&hub.no) {
                 Some(identity) => *identity == ObservedIdentity::Missing || query.mapping.hub == Some(hub.no),
                 // Apps can poll many unregistered devices, and each twin read costs a hub's daily quota.
-                None => query.purpose != VerifyTrigger::Report,
+                None => !query.trigger.follows_hub_miss(),
             };
             if is_needless {
                 presences.insert(hub.no, Presence::Missing);
@@ -320,7 +320,7 @@ fn movement(query: &DeviceQuery, finding: &Finding, readings: &Readings) -> Move
     let topology = snapshot.topology();
     let Some(hub) = mapping.hub.and_then(|no| topology.hub(no)) else { return Movement::None };
     // A lookup checks only a device that has no usable hub, so no migration explains its absence.
-    if query.purpose != VerifyTrigger::Report {
+    if !query.trigger.follows_hub_miss() {
         return membership(mapping);
     }
     let is_pending = finding.drift().is_some_and(|drift| drift.class == DriftClass::Pending);

@@ -102,7 +102,7 @@ impl Verifier {
         priority: Priority,
     ) -> QueryResult<RecordCheck> {
         let query = self.ids.device_query(VerifyTrigger::Report, device, epoch)?;
-        let mut check = Check::new(query.purpose, self.term.clock.now_ms());
+        let mut check = Check::new(query.trigger, self.term.clock.now_ms());
         let record = self.term.azure.registration_record(&query.scope, &query.registration, priority).await?;
         let Some(state) = record.map(|record| record.state) else { return Ok(RecordCheck::NoHub) };
         self.term.note_record(device, epoch, &state);

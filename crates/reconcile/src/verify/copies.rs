@@ -31,7 +31,7 @@ impl Verifier {
         let presences = self
             .read_presences(query, |hub| match case.identities.get(&hub) {
                 Some(_) => has_copy(&hub),
-                None => query.purpose != VerifyTrigger::ReadThrough,
+                None => !query.trigger.trusts_dps(),
             })
             .await?;
         // The device must not be retired while it may be using a copy.
@@ -48,7 +48,7 @@ impl Verifier {
 
     /// Finds the only enabled identity of a retired device, for an operator who knows that the device uses it.
     pub async fn find_copy(&self, device: &DeviceId, epoch: Epoch) -> QueryResult<Option<Drift>> {
-        let query = self.ids.device_query(VerifyTrigger::Hint, device, epoch)?;
+        let query = self.ids.device_query(VerifyTrigger::Reconcile, device, epoch)?;
         let registration =
             self.term.azure.registration(&query.scope, &query.registration, Priority::Urgent).await?;
         if !is_unrecorded(&registration) {
@@ -73,7 +73,7 @@ impl Verifier {
         let is_linked = |hub| query.scope.linked_hubs.contains(&hub) || query.mapping.hub == Some(hub);
         let skipped = topology.hubs().filter(|hub| !is_linked(hub.no) || !is_wanted(hub.no));
         let mut presences = Presences::from_iter(skipped.map(|hub| (hub.no, Presence::Missing)));
-        let mut check = Check::new(query.purpose, self.term.clock.now_ms());
+        let mut check = Check::new(query.trigger, self.term.clock.now_ms());
         self.search_hubs(topology, &query.device, &mut presences, &mut check).await?;
         Ok(presences)
     }

@@ -65,47 +65,47 @@ impl Verifier {
         }
         // Even a small move has just spent the spare budget when its devices register.
         let allowance = Gate::new(azure, scope.name.as_str(), self.term.quotas.early_read_bucket(scope));
-        let priority = priority_of(query.purpose, &query.snapshot, Some(&query.mapping));
+        let priority = priority_of(query.trigger, &query.snapshot, Some(&query.mapping));
         azure.check_registration_budget(scope, priority).is_ok() && allowance.reserve().is_ok()
     }
 
     pub async fn verify_for(
         &self,
-        purpose: VerifyTrigger,
+        trigger: VerifyTrigger,
         device: &DeviceId,
         epoch: Epoch,
         wait: Duration,
     ) -> Verification {
         let deadline = self.term.clock.instant() + wait;
-        if let Some(cached) = self.cached_finding(purpose, device, epoch) {
+        if let Some(cached) = self.cached_finding(trigger, device, epoch) {
             return cached;
         }
         let scan = self.term.clock.timeout_at(deadline, self.ids.ensure_registration(device)).await;
         let scan = scan.unwrap_or_else(|_| Err(QueryError::timed_out()));
-        let subject = match scan.and_then(|has_dps| self.admit_subject(purpose, device, epoch, has_dps)) {
+        let subject = match scan.and_then(|has_dps| self.admit_subject(trigger, device, epoch, has_dps)) {
             Ok(subject) => subject,
             // Another query may have changed the mapping or filled the cache since the reads above.
             Err(_) if !self.is_at_epoch(device, epoch) => return Verification::superseded(),
-            Err(error) => return self.cached_finding(purpose, device, epoch).unwrap_or(error.into()),
+            Err(error) => return self.cached_finding(trigger, device, epoch).unwrap_or(error.into()),
         };
         let key = match &subject {
             Subject::InScope(query) => query.flight_key(),
             Subject::WithoutDps(_) => device_flight_key(device),
         };
         let id = device.clone();
-        let run = |verifier: Self| async move { verifier.run_flight(purpose, &id, epoch, &subject).await };
-        self.run_shared(key, (device, epoch), deadline, purpose, run).await
+        let run = |verifier: Self| async move { verifier.run_flight(trigger, &id, epoch, &subject).await };
+        self.run_shared(key, (device, epoch), deadline, trigger, run).await
     }
 
     /// Queries Azure, unless another flight has cached a finding or repaired the mapping since the caller read them.
     pub(super) async fn run_flight(
         &self,
-        purpose: VerifyTrigger,
+        trigger: VerifyTrigger,
         device: &DeviceId,
         epoch: Epoch,
         subject: &Subject,
     ) -> QueryResult<Verification> {
-        if let Some(cached) = self.cached_finding(purpose, device, epoch) {
+        if let Some(cached) = self.cached_finding(trigger, device, epoch) {
             return Ok(cached);
         }
         if !self.is_at_epoch(device, epoch) {
@@ -113,7 +113,7 @@ impl Verifier {
         }
         let result = match subject {
             Subject::InScope(query) => self.run_query(query).await,
-            Subject::WithoutDps(mapping) => self.verify_without_dps(purpose, device, mapping).await,
+            Subject::WithoutDps(mapping) => self.verify_without_dps(trigger, device, mapping).await,
         };
         result.inspect_err(|error| self.cache_failure(device, epoch, error))
     }
@@ -121,23 +121,23 @@ impl Verifier {
     /// Fails cheaply if the device's scope has no budget for the check.
     fn admit_subject(
         &self,
-        purpose: VerifyTrigger,
+        trigger: VerifyTrigger,
         device: &DeviceId,
         epoch: Epoch,
         has_dps: bool,
     ) -> QueryResult<Subject> {
-        if !has_dps && purpose == VerifyTrigger::Report {
+        if !has_dps && trigger.follows_hub_miss() {
             let mapping = self.term.mapping(device)?.filter(|mapping| mapping.epoch == epoch);
             return mapping.map(Subject::WithoutDps).ok_or_else(QueryError::superseded);
         }
-        let query = self.ids.device_query(purpose, device, epoch)?;
-        self.admit(&query.flight_key(), &query.scope, self.dps_priority(purpose, device, &query.mapping))?;
+        let query = self.ids.device_query(trigger, device, epoch)?;
+        self.admit(&query.flight_key(), &query.scope, self.dps_priority(trigger, device, &query.mapping))?;
         Ok(Subject::InScope(Box::new(query)))
     }
 
     pub(super) fn dps_priority(
         &self,
-        purpose: VerifyTrigger,
+        trigger: VerifyTrigger,
         device: &DeviceId,
         mapping: &Mapping,
     ) -> Priority {
@@ -145,10 +145,10 @@ impl Verifier {
         // Repeated calls to deleted devices must leave budget for the devices that have moved.
         let is_deleted =
             || self.standing_proof(device, mapping.epoch).is_some() || self.should_yield(device, mapping);
-        if purpose == VerifyTrigger::Report && is_deleted() {
+        if trigger.follows_hub_miss() && is_deleted() {
             return Priority::ReadThrough(reporter_of(&snapshot, Some(mapping)));
         }
-        priority_of(purpose, &snapshot, Some(mapping))
+        priority_of(trigger, &snapshot, Some(mapping))
     }
 
     /// Returns true for the second reading of a device without a record, while other reports need the budget.
@@ -167,7 +167,7 @@ impl Verifier {
     }
 
     async fn run_query(&self, query: &DeviceQuery) -> QueryResult<Verification> {
-        let mut check = Check::new(query.purpose, self.term.clock.now_ms());
+        let mut check = Check::new(query.trigger, self.term.clock.now_ms());
         let verification = self.compare_with_dps(query, &mut check).await?;
         self.schedule_repeat(&query.device, &check, &verification);
         Ok(verification)
@@ -176,16 +176,16 @@ impl Verifier {
     async fn compare_with_dps(&self, query: &DeviceQuery, check: &mut Check) -> QueryResult<Verification> {
         let device = &query.device;
         let epoch = query.mapping.epoch;
-        let priority = self.dps_priority(query.purpose, device, &query.mapping);
+        let priority = self.dps_priority(query.trigger, device, &query.mapping);
         let registration = self.read_own_scope(query, priority, check).await?;
         // This reading has given the device's guessed registration ID to its real owner. Later checks ask only the hubs.
-        if query.purpose != VerifyTrigger::Move
+        if query.trigger.is_full_check()
             && let Some(mapping) = self.term.mapping(device)?.filter(|mapping| mapping.epoch == epoch)
             && self.ids.known_registration(query.scope.no, device, Some(&mapping)).is_none()
         {
             return self.compare_with_hubs(device, &mapping, check).await;
         }
-        if query.purpose == VerifyTrigger::ReadThrough
+        if query.trigger.trusts_dps()
             && query.is_at_mapped_hub(&registration)
             && self.term.repeats.lock().is_first_registration(device, epoch)
         {
@@ -213,14 +213,14 @@ impl Verifier {
         })?;
         check.hub_read_ms = self.term.clock.now_ms();
         // After a move, the record of a retired device names its former hub, so the mapped hub has not been read.
-        let stays_retired = query.purpose != VerifyTrigger::Move
+        let stays_retired = query.trigger.is_full_check()
             && query.mapping.is_retired()
             && matches!(verdict, Verdict::Negative { .. });
         let is_missed = is_missed(query, &verdict, &check.identities);
         let may_be_in_other_scope = proof == Proof::Absent
             || matches!(verdict, Verdict::Absent(_))
             || stays_retired
-            || (is_missed && query.purpose == VerifyTrigger::Report);
+            || (is_missed && query.trigger.follows_hub_miss());
         if may_be_in_other_scope
             && let Some(found) = self.explain_absence(query, &registration, priority, check).await?
         {
@@ -230,7 +230,7 @@ impl Verifier {
         if !self.is_at_epoch(device, epoch) || !self.term.is_current() {
             return Err(QueryError::superseded());
         }
-        if proof != Proof::Full && query.purpose != VerifyTrigger::Move {
+        if proof != Proof::Full && query.trigger.is_full_check() {
             // The device may now depend on an identity that was listed as a duplicate.
             self.term.drifts.retain(device, |aspect, drift| !is_second_identity(aspect, drift));
         }
@@ -392,7 +392,7 @@ impl Verifier {
         verification: Verification,
     ) -> Verification {
         let device = &query.device;
-        if query.purpose == VerifyTrigger::Move {
+        if !query.trigger.is_full_check() {
             return self.term.unless_ended(verification);
         }
         if let Some(drift) = verification.finding.drift() {
@@ -427,15 +427,15 @@ impl Verifier {
     /// Returns a recent finding. A migration poll needs the device's current hub, so it gets only cached failures.
     pub(super) fn cached_finding(
         &self,
-        purpose: VerifyTrigger,
+        trigger: VerifyTrigger,
         device: &DeviceId,
         epoch: Epoch,
     ) -> Option<Verification> {
         let cached = self.term.cache.verification(device, epoch)?;
-        if purpose == VerifyTrigger::Move && !matches!(cached.finding, Finding::NotVerified { .. }) {
+        if !trigger.is_full_check() && !matches!(cached.finding, Finding::NotVerified { .. }) {
             return None;
         }
-        if !cached.serves(purpose) {
+        if !cached.serves(trigger) {
             return None;
         }
         self.term.metrics.record_cached_report();
@@ -445,20 +445,20 @@ impl Verifier {
 
 /// Returns true if a report can wait for the registry without reading DPS again. A member can move at any moment.
 fn may_keep(query: &DeviceQuery, registration: &ObservedRegistration) -> bool {
-    query.purpose == VerifyTrigger::Report
+    query.trigger.follows_hub_miss()
         && query.mapping.member.is_none()
         && (query.is_at_mapped_hub(registration) || registration.is_absent())
 }
 
 /// Returns true if an app waits for this verdict, and it does not say where the device is.
 fn is_missed(query: &DeviceQuery, verdict: &Verdict, identities: &Identities) -> bool {
-    let has_caller = matches!(query.purpose, VerifyTrigger::Report | VerifyTrigger::ReadThrough);
+    let has_caller = query.trigger.has_waiting_app();
     let status = query.mapping.hub.and_then(|hub| identities.get(&hub)?.status());
     if !has_caller || status.is_some() {
         return false;
     }
     match verdict {
-        Verdict::Confirmed => query.purpose == VerifyTrigger::Report,
+        Verdict::Confirmed => query.trigger.follows_hub_miss(),
         Verdict::Negative { kind, .. } => *kind != NoHubReason::Enrolling,
         Verdict::Drift(drift) => drift.theirs.hub.is_none(),
         Verdict::QueryIdentity(_) | Verdict::Write(_) | Verdict::Absent(_) | Verdict::Moved(_) => false,

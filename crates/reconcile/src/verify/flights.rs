@@ -20,7 +20,7 @@ pub type FlightKey = (ScopeNo, String);
 pub struct FlightResult {
     device: DeviceId,
     epoch: Epoch,
-    purpose: VerifyTrigger,
+    trigger: VerifyTrigger,
     verification: Verification,
 }
 
@@ -58,10 +58,10 @@ impl Verifier {
         key: FlightKey,
         (device, epoch): (&DeviceId, Epoch),
         deadline: Instant,
-        purpose: VerifyTrigger,
+        trigger: VerifyTrigger,
         run: impl FnOnce(Self) -> F,
     ) -> Verification {
-        let kind = if purpose == VerifyTrigger::Move { FlightKind::Move } else { FlightKind::Call };
+        let kind = if !trigger.is_full_check() { FlightKind::Move } else { FlightKind::Call };
         // Migrations limit their own concurrency.
         let permit = (kind == FlightKind::Call).then(|| self.term.waiting.try_acquire()).transpose();
         let Ok(_permit) = permit else { return QueryError::overloaded().into() };
@@ -78,7 +78,7 @@ impl Verifier {
                 // It charges its first read at once. Otherwise concurrent checks would all count on the same spare budget.
                 self.term.spawn_eagerly("device-check", async move {
                     let verification = query.await.unwrap_or_else(Verification::from);
-                    owner.publish(FlightResult { device, epoch, purpose, verification });
+                    owner.publish(FlightResult { device, epoch, trigger, verification });
                 });
                 receiver
             }
@@ -90,20 +90,20 @@ impl Verifier {
         let Ok(Some(result)) = result.as_deref() else {
             return QueryError::temporary("the query was aborted").into();
         };
-        let serves_purpose = match purpose {
-            VerifyTrigger::Move => true,
+        let serves_trigger = match trigger {
+            VerifyTrigger::Poll => true,
             // Only the check of a revocation always queries the hub that DPS names.
-            VerifyTrigger::Revocation => result.purpose == VerifyTrigger::Revocation,
+            VerifyTrigger::Revocation => result.trigger.reads_assigned_hub(),
             // Beside a silent region, a sweep only lists a device that an event retires.
-            VerifyTrigger::Hint if result.purpose == VerifyTrigger::Sweep => {
+            VerifyTrigger::Reconcile if result.trigger.is_unattended() => {
                 result.verification.finding.drift().is_none_or(|drift| drift.class != DriftClass::Missing)
             }
-            _ if purpose.may_retire() && result.purpose.may_retire() => true,
+            _ if trigger.may_retire() && result.trigger.may_retire() => true,
             // A migration poll queries no hub.
-            _ => result.purpose != VerifyTrigger::Move && result.verification.serves(purpose),
+            _ => result.trigger.is_full_check() && result.verification.serves(trigger),
         };
         let is_sufficient =
-            serves_purpose || matches!(result.verification.finding, Finding::Changed | Finding::Superseded);
+            serves_trigger || matches!(result.verification.finding, Finding::Changed | Finding::Superseded);
         if is_sufficient && (&result.device, result.epoch) == (device, epoch) {
             return result.verification.clone();
         }
@@ -135,7 +135,7 @@ impl Verifier {
         };
         let subject = (&query.device, query.mapping.epoch);
         let deadline = self.term.clock.instant() + wait;
-        let shared = self.run_shared(query.flight_key(), subject, deadline, VerifyTrigger::Move, run).await;
+        let shared = self.run_shared(query.flight_key(), subject, deadline, VerifyTrigger::Poll, run).await;
         receiver.try_recv().map_err(|_| shared.into_result().err().unwrap_or_else(QueryError::superseded))
     }
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use berth_core::reconcile::{
     Conclusion, Drift, DriftClass, HubLoss, NEGATIVE_TTL_MS, NoHubReason, ObservedIdentity,
-    ObservedRegistration, Presence, VerifyTrigger,
+    ObservedRegistration, Presence,
 };
 use berth_core::{DeviceId, Epoch};
 
@@ -27,7 +27,7 @@ impl Verifier {
         check: &mut Check,
     ) -> QueryResult<Verification> {
         let DeviceQuery { device, mapping, snapshot, .. } = query;
-        let may_retire = query.purpose.may_retire();
+        let may_retire = query.trigger.may_retire();
         let absent = |drift| Verification {
             proof: Proof::Absent,
             ..Verification::new(Finding::Negative { kind: NoHubReason::Missing, drift }, NEGATIVE_TTL_MS)
@@ -83,7 +83,7 @@ impl Verifier {
         let is_needed = |hub| {
             if query.mapping.hub == Some(hub) {
                 // A report has its own rules for the hub that it is about; see `reported_hub`.
-                return query.purpose.may_retire();
+                return query.trigger.may_retire();
             }
             // Without a record, the judge reads every linked hub.
             !names_hub && query.scope.linked_hubs.contains(&hub)
@@ -99,11 +99,11 @@ impl Verifier {
     fn is_second_reading(&self, query: &DeviceQuery) -> bool {
         let absences = &self.term.absences;
         let epoch = query.mapping.epoch;
-        if query.purpose == VerifyTrigger::Report {
+        if query.trigger.follows_hub_miss() {
             // Twin reads count against a hub's daily messages, so an app that polls a deleted device must not keep causing them.
             let is_recent = (1..NEGATIVE_TTL_MS).contains(&absences.absent_ms(&query.device, epoch, None));
             return is_recent && absences.proven_ms(&query.device, epoch).is_none();
         }
-        query.purpose.may_retire() && absences.time_until_proof(&query.device, epoch).is_some()
+        query.trigger.may_retire() && absences.time_until_proof(&query.device, epoch).is_some()
     }
 }

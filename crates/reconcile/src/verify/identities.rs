@@ -2,7 +2,7 @@
 
 use berth_core::migration::MoveKind;
 use berth_core::reconcile::{
-    DriftClass, Identities, JudgeInput, ObservedIdentity, ObservedRegistration, Verdict, VerifyTrigger, judge,
+    DriftClass, Identities, JudgeInput, ObservedIdentity, ObservedRegistration, Verdict, judge,
 };
 use berth_core::{Hub, HubNo, Mapping, Scope, Status, Timestamp, Topology};
 
@@ -68,7 +68,7 @@ impl Verifier {
             },
             registration,
             identities: &Identities::new(),
-            trigger: query.purpose,
+            trigger: query.trigger,
             absent_ms: self.term.absences.absent_ms(
                 &query.device,
                 query.mapping.epoch,
@@ -170,7 +170,7 @@ impl Verifier {
         } else {
             Priority::Spare
         };
-        let is_report = case.trigger == VerifyTrigger::Report;
+        let is_report = case.trigger.follows_hub_miss();
         let result = match case.mapping {
             Some(mapping) if is_report && is_mapped && mapping.status == Status::Assigned => {
                 self.read_reported_hub(hub, case.device, mapping).await
@@ -187,7 +187,7 @@ impl Verifier {
             lacks_access && case.mapping.is_some_and(|mapping| mapping.status.awaits_registration())
         } else {
             // A lookup can return what DPS says.
-            let is_lookup = case.trigger == VerifyTrigger::ReadThrough;
+            let is_lookup = case.trigger.trusts_dps();
             // The record of a retired device can name a hub that was given up after a move.
             let is_former_hub =
                 is_assigned && case.mapping.is_some_and(Mapping::is_retired) && error.is_from_azure;

@@ -17,12 +17,12 @@ use crate::term::drift::list::DriftAspect;
 
 impl Verifier {
     /// Verifies a device without using the cache. A device without DPS is compared with the hubs.
-    pub async fn verify_now(&self, purpose: VerifyTrigger, device: &DeviceId, epoch: Epoch) -> Verification {
+    pub async fn verify_now(&self, trigger: VerifyTrigger, device: &DeviceId, epoch: Epoch) -> Verification {
         // A move sends two events, and callers repeat them. A reading within DPS's lag could not complete the proof.
-        if purpose.may_retire()
+        if trigger.may_retire()
             && let Some(lag_left) = self.time_until_proof(device, epoch)
         {
-            self.queue_repeat(device, purpose, Some(lag_left));
+            self.queue_repeat(device, trigger, Some(lag_left));
             return Verification::awaiting_proof(lag_left);
         }
         self.term.cache.forget_finding(device);
@@ -32,9 +32,9 @@ impl Verifier {
         };
         match self.term.directory.newest().device(device) {
             Ok(Some(mapping)) if mapping.epoch == epoch && !has_id => {
-                self.verify_without_dps(purpose, device, &mapping).await.unwrap_or_else(Verification::from)
+                self.verify_without_dps(trigger, device, &mapping).await.unwrap_or_else(Verification::from)
             }
-            _ => self.verify_for(purpose, device, epoch, VERIFY_WAIT_MAX).await,
+            _ => self.verify_for(trigger, device, epoch, VERIFY_WAIT_MAX).await,
         }
     }
 
@@ -50,7 +50,7 @@ impl Verifier {
         Box::pin(async move {
             let verify = async || match self.term.mapping(device) {
                 Ok(Some(mapping)) => {
-                    let verification = self.verify_now(VerifyTrigger::Hint, device, mapping.epoch).await;
+                    let verification = self.verify_now(VerifyTrigger::Reconcile, device, mapping.epoch).await;
                     self.defer_if_unchecked(device, &verification);
                     verification
                 }
@@ -79,7 +79,7 @@ impl Verifier {
     /// Events can cause as many requests as reports, so both have the same share of the budgets.
     fn event_priority(&self, device: &DeviceId) -> Priority {
         let mapping = self.term.mapping(device).ok().flatten();
-        priority_of(VerifyTrigger::Hint, &self.term.directory.newest(), mapping.as_ref())
+        priority_of(VerifyTrigger::Reconcile, &self.term.directory.newest(), mapping.as_ref())
     }
 
     /// Returns true if the hub of a repaired mapping shows no enabled identity.
@@ -98,7 +98,7 @@ impl Verifier {
     /// Returns false for a group's member, and for a device that its enrollment has just sent to its hub.
     fn may_be_enrolled_elsewhere(&self, device: &DeviceId) -> bool {
         let Ok(Some(mapping)) = self.term.mapping(device) else { return false };
-        let Ok(query) = self.ids.device_query(VerifyTrigger::Hint, device, mapping.epoch) else {
+        let Ok(query) = self.ids.device_query(VerifyTrigger::Reconcile, device, mapping.epoch) else {
             return false;
         };
         !self.term.cache.is_followed(device, mapping.epoch) && !self.ids.is_unenrolled(&query)
@@ -130,7 +130,10 @@ impl Verifier {
     ) -> BoxFuture<'a, Verification> {
         Box::pin(async move {
             if aspect == DriftAspect::Main {
-                return self.verify_now(VerifyTrigger::Hint, device, epoch).await.unless_awaiting_proof();
+                return self
+                    .verify_now(VerifyTrigger::Reconcile, device, epoch)
+                    .await
+                    .unless_awaiting_proof();
             }
             self.check_aspect(device, aspect).await
         })
@@ -146,7 +149,8 @@ impl Verifier {
         let scopes = snapshot.topology().scopes().filter(|scope| scope.has_dps());
         for scope in self.term.azure.dps_failures.in_turn(scopes).concat() {
             self.term.cache.forget_search(scope.no, device);
-            let verification = self.search_scope(VerifyTrigger::Hint, device, None, scope, deadline).await;
+            let verification =
+                self.search_scope(VerifyTrigger::Reconcile, device, None, scope, deadline).await;
             if rank(&verification.finding) == RANK_CONCLUSIVE {
                 return verification;
             }
@@ -196,7 +200,7 @@ impl Verifier {
         let mut is_elsewhere = false;
         let class = match &mapping {
             Some(mapping) => {
-                let verification = self.verify_now(VerifyTrigger::Hint, device, mapping.epoch).await;
+                let verification = self.verify_now(VerifyTrigger::Reconcile, device, mapping.epoch).await;
                 is_elsewhere = matches!(verification.conclusion, Some((Conclusion::Elsewhere { .. }, _)));
                 stray_class(&verification.into_result()?)
             }
@@ -209,7 +213,7 @@ impl Verifier {
         let found = self.check_stray_identity((device, mapping.as_ref()), hub, class, priority).await?;
         // A device that was carried to this hub has been deleted there. Only its entry has prevented the retirement.
         if is_elsewhere && self.term.drifts.connected_at(device).is_none() {
-            self.queue_repeat(device, VerifyTrigger::Hint, Some(Duration::ZERO));
+            self.queue_repeat(device, VerifyTrigger::Reconcile, Some(Duration::ZERO));
         }
         Ok(found)
     }

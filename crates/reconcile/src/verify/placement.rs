@@ -52,7 +52,7 @@ impl Verifier {
     ) -> bool {
         let now = self.term.clock.monotonic();
         let mut repeats = self.term.repeats.lock();
-        let Ok(query) = self.ids.device_query(VerifyTrigger::Sweep, device, epoch) else {
+        let Ok(query) = self.ids.device_query(VerifyTrigger::Background, device, epoch) else {
             repeats.cancel(device);
             return true;
         };

@@ -26,14 +26,17 @@ pub(super) fn reporter_of(snapshot: &Snapshot, mapping: Option<&Mapping>) -> Rep
 
 /// Returns the priority of a verification's reads. Background work has waited for spare budget before it began.
 pub(super) fn priority_of(
-    purpose: VerifyTrigger,
+    trigger: VerifyTrigger,
     snapshot: &Snapshot,
     mapping: Option<&Mapping>,
 ) -> Priority {
-    match (purpose, mapping) {
+    match (trigger, mapping) {
         (VerifyTrigger::Report, Some(mapping)) => Priority::Report(report_rank(snapshot, mapping)),
-        (VerifyTrigger::Hint, _) => Priority::Report(ReportRank::First(reporter_of(snapshot, mapping))),
-        (VerifyTrigger::ReadThrough, _) => Priority::ReadThrough(Reporter::Fleet),
-        _ => Priority::Immediate,
+        (VerifyTrigger::Reconcile, _) => Priority::Report(ReportRank::First(reporter_of(snapshot, mapping))),
+        (VerifyTrigger::Lookup, _) => Priority::ReadThrough(Reporter::Fleet),
+        (VerifyTrigger::Report, None)
+        | (VerifyTrigger::Background | VerifyTrigger::Revocation | VerifyTrigger::Poll, _) => {
+            Priority::Immediate
+        }
     }
 }

@@ -36,12 +36,12 @@ struct DeviceSearch {
     first: ScopeNo,
     scope: Scope,
     snapshot: Snapshot,
-    purpose: VerifyTrigger,
+    trigger: VerifyTrigger,
 }
 
 impl DeviceSearch {
     fn priority(&self) -> Priority {
-        priority_of(self.purpose, &self.snapshot, None)
+        priority_of(self.trigger, &self.snapshot, None)
     }
 }
 
@@ -71,9 +71,9 @@ impl Verifier {
                 }
                 let (owned_id, snapshot) = (device.clone(), snapshot.clone());
                 let registration = self.ids.known_registration(scope.no, device, None);
-                let purpose = VerifyTrigger::ReadThrough;
+                let trigger = VerifyTrigger::Lookup;
                 let search = DeviceSearch {
-                    purpose,
+                    trigger,
                     device: owned_id,
                     registration,
                     first: scope.no,
@@ -119,7 +119,7 @@ impl Verifier {
     /// `registration` is the device's registration ID, if the caller knows it.
     pub(crate) async fn search_scope(
         &self,
-        purpose: VerifyTrigger,
+        trigger: VerifyTrigger,
         device: &DeviceId,
         registration: Option<RegistrationId>,
         scope: &Scope,
@@ -130,7 +130,7 @@ impl Verifier {
         let scope = scope.clone();
         let snapshot = self.term.directory.newest();
         let first = scope.no;
-        self.search(DeviceSearch { purpose, device, registration, first, scope, snapshot }, deadline).await
+        self.search(DeviceSearch { trigger, device, registration, first, scope, snapshot }, deadline).await
     }
 
     async fn search(&self, search: DeviceSearch, deadline: Instant) -> Verification {
@@ -146,9 +146,9 @@ impl Verifier {
             // Another query may have finished since the first cache lookup.
             return self.earlier_result(&search).unwrap_or(error.into());
         }
-        let purpose = search.purpose;
+        let trigger = search.trigger;
         let run = |verifier: Self| async move { verifier.run_search(search).await };
-        self.run_shared(key, (&device, NO_EPOCH), deadline, purpose, run).await
+        self.run_shared(key, (&device, NO_EPOCH), deadline, trigger, run).await
     }
 
     fn cached_search(&self, search: &DeviceSearch) -> Option<Verification> {
@@ -189,7 +189,7 @@ impl Verifier {
             move_kind: None,
             registration: &registration,
             identities: &Identities::new(),
-            trigger: search.purpose,
+            trigger: search.trigger,
             absent_ms: 0,
             now: Timestamp(self.term.clock.now_ms()),
             feature_level: feature_level(&search.snapshot),
@@ -236,13 +236,13 @@ impl Verifier {
     ) -> (DeviceSearch, ObservedRegistration) {
         let ObservedRegistration::Assigned { updated, .. } = &latest else { return (search, latest) };
         // A sweep finds the other registrations in its listings.
-        if search.purpose == VerifyTrigger::Sweep {
+        if search.trigger.is_unattended() {
             return (search, latest);
         }
         let mut last = *updated;
         let deadline = self.term.clock.instant() + OTHERS_WAIT_MAX;
         let others = search.snapshot.topology().scopes().filter(|scope| scope.no != search.first);
-        let is_hint = search.purpose == VerifyTrigger::Hint;
+        let is_hint = search.trigger.is_requested();
         let others = others.filter(|scope| scope.has_dps() && (scope.read_through || is_hint));
         for scope in self.term.azure.dps_failures.in_turn(others).concat() {
             let cached = self.term.cache.search(scope.no, &search.device);

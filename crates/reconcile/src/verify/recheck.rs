@@ -27,7 +27,7 @@ impl Verifier {
         epoch: Epoch,
     ) -> BoxFuture<'a, Result<bool, ApiError>> {
         Box::pin(async move {
-            let result = self.verify_for(VerifyTrigger::ReadThrough, device, epoch, RECHECK_WAIT_MAX).await;
+            let result = self.verify_for(VerifyTrigger::Lookup, device, epoch, RECHECK_WAIT_MAX).await;
             let Ok(Some(mapping)) = self.term.mapping(device) else { return Ok(true) };
             let is_new = mapping.hub.is_none();
             let listed = self.term.drifts.of_device(device).into_iter();

@@ -79,9 +79,9 @@ impl Verifier {
             // The check charges the registry only after DPS has answered, so a lane starts one in each round.
             Work::DeferredEvent => {
                 if self.has_registry_budget(&mapping)
-                    && self.has_budget_for_repeat(&device, &mapping, VerifyTrigger::Hint)
+                    && self.has_budget_for_repeat(&device, &mapping, VerifyTrigger::Reconcile)
                 {
-                    self.start_repeat(device, epoch, VerifyTrigger::Hint);
+                    self.start_repeat(device, epoch, VerifyTrigger::Reconcile);
                 }
                 false
             }
@@ -98,7 +98,7 @@ impl Verifier {
         self.term.spawn_eagerly("repeated-check", async move {
             match trigger {
                 VerifyTrigger::Report => verifier.verify(&device, epoch).await,
-                VerifyTrigger::Hint => verifier.verify_device(&device).await,
+                VerifyTrigger::Reconcile => verifier.verify_device(&device).await,
                 _ => verifier.verify_now(trigger, &device, epoch).await,
             };
         });
@@ -151,27 +151,27 @@ impl Verifier {
     /// Queues the repeat of a check that could not decide, or cancels the one that this check has made needless.
     pub(super) fn schedule_repeat(&self, device: &DeviceId, check: &Check, verification: &Verification) {
         let readings = &check.readings;
-        if check.purpose == VerifyTrigger::Move || verification.failed_read().is_some() {
+        if !check.trigger.is_full_check() || verification.failed_read().is_some() {
             return;
         }
         let lag_left = lag_left(readings.first_miss_ms, self.term.clock.now_ms());
         if verification.awaits_proof {
-            return self.queue_repeat(device, check.purpose, Some(lag_left));
+            return self.queue_repeat(device, check.trigger, Some(lag_left));
         }
         let Ok(Some(mapping)) = self.term.mapping(device) else { return };
         // A sweep meets the same absent devices every day. It repeats a check only to retire one.
-        let may_have_just_moved = matches!(check.purpose, VerifyTrigger::Report | VerifyTrigger::Hint)
+        let may_have_just_moved = check.trigger.may_follow_change()
             && mapping.status == Status::Assigned
             && readings.dps == DpsReading::Recorded
             && !readings.outlasts_lag();
         // A migration polls its own members.
         let is_polled = MoveState::pending(self.term.directory.newest().migrations(), &mapping).is_some();
         if readings.dps == DpsReading::Assigning && !is_polled {
-            self.queue_repeat(device, check.purpose, None);
+            self.queue_repeat(device, check.trigger, None);
         } else if may_have_just_moved && !is_polled {
-            self.queue_repeat(device, check.purpose, Some(lag_left));
+            self.queue_repeat(device, check.trigger, Some(lag_left));
         } else {
-            self.term.repeats.lock().finish_verification(device, check.purpose);
+            self.term.repeats.lock().finish_verification(device, check.trigger);
         }
     }
 

@@ -2,9 +2,7 @@
 
 use std::time::Duration;
 
-use berth_core::reconcile::{
-    DRIFT_TTL_MS, DpsReading, DriftSide, ObservedIdentity, ObservedRegistration, VerifyTrigger,
-};
+use berth_core::reconcile::{DRIFT_TTL_MS, DpsReading, DriftSide, ObservedIdentity, ObservedRegistration};
 use berth_core::{DeviceId, Mapping, RegistrationId, Scope};
 use tokio::time::Instant;
 
@@ -69,7 +67,7 @@ impl Verifier {
         check: &mut Check,
     ) -> Option<DriftSide> {
         let topology = query.snapshot.topology();
-        let is_sweep = query.purpose == VerifyTrigger::Sweep;
+        let is_sweep = query.trigger.is_unattended();
         let deadline =
             self.term.clock.instant() + if is_sweep { SCOPES_WAIT_MAX } else { UNREAD_HUBS_WAIT_MAX };
         for hub in check.unread_scope_hubs.clone().into_iter().filter_map(|no| topology.hub(no)) {
@@ -123,7 +121,7 @@ impl Verifier {
         let mut id = self.likely_registration(scope, device, mapping);
         let mut record = read(&id).await?;
         // The ID was a guess. Only the scope's enrollments can show another one.
-        if record.is_absent() && is_required && check.purpose == VerifyTrigger::Report {
+        if record.is_absent() && is_required && check.trigger.follows_hub_miss() {
             if let Err(error) = self.ids.await_scan(scope, ScanFreshness::ThisTerm, Some(mapping)).await {
                 check.add_failed_scope(error);
             }

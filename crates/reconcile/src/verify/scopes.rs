@@ -84,7 +84,7 @@ impl Verifier {
             move_kind: None,
             registration: record,
             identities,
-            trigger: VerifyTrigger::Sweep,
+            trigger: VerifyTrigger::Background,
             absent_ms: 0,
             now: Timestamp(self.term.clock.now_ms()),
             feature_level: feature_level(&snapshot),
@@ -292,7 +292,7 @@ impl Verifier {
         }
         self.term.cache.forget_search(scope.no, device);
         self.search_scope(
-            VerifyTrigger::Hint,
+            VerifyTrigger::Reconcile,
             device,
             Some(id.clone()),
             scope,

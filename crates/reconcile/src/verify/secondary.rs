@@ -82,7 +82,7 @@ impl Verifier {
         epoch: Epoch,
         priority: Priority,
     ) -> QueryResult<Verification> {
-        let query = self.ids.device_query(VerifyTrigger::Sweep, device, epoch)?;
+        let query = self.ids.device_query(VerifyTrigger::Background, device, epoch)?;
         let record = self.term.azure.enrollment(&query.scope, &query.registration, priority).await?;
         let drift = match record.map(|record| record.state) {
             Some(state @ ObservedRegistration::Disabled) => {
@@ -105,11 +105,11 @@ impl Verifier {
         priority: Priority,
     ) -> QueryResult<Option<Verification>> {
         let DeviceQuery { scope, registration, .. } =
-            self.ids.device_query(VerifyTrigger::Sweep, device, epoch)?;
+            self.ids.device_query(VerifyTrigger::Background, device, epoch)?;
         let record = self.term.azure.enrollment(&scope, &registration, priority).await?;
         let record = record.filter(|record| record.belongs_to(device));
         // The device may have changed, or joined a migration, during the read.
-        let query = self.ids.device_query(VerifyTrigger::Sweep, device, epoch)?;
+        let query = self.ids.device_query(VerifyTrigger::Background, device, epoch)?;
         let enrollment = record.as_ref().map(|record| (&record.policy, &record.state));
         let verdict = judge_enrollment(query.snapshot.topology(), &query.mapping, enrollment);
         let drift = match &verdict {

@@ -96,16 +96,16 @@ async fn migration_poll_ignores_cached_location() {
     let bed = VerifierBed::start().await;
     let verifier = bed.reconciler.leader().unwrap().verifier.clone();
     let (device, epoch) = (DeviceId::parse("d-0").unwrap(), bed.assign("d-0", 0).await);
-    let is_cached = |purpose, finding: Finding| {
+    let is_cached = |trigger, finding: Finding| {
         verifier.term.cache.put_finding(&device, epoch, finding, 30_000);
-        verifier.cached_finding(purpose, &device, epoch).is_some()
+        verifier.cached_finding(trigger, &device, epoch).is_some()
     };
     assert!(
         is_cached(VerifyTrigger::Report, Finding::Confirmed)
-            && !is_cached(VerifyTrigger::Move, Finding::Confirmed)
+            && !is_cached(VerifyTrigger::Poll, Finding::Confirmed)
     );
     // Cached failures also apply to polls.
-    assert!(is_cached(VerifyTrigger::Move, Verification::from(QueryError::temporary("closed")).finding));
+    assert!(is_cached(VerifyTrigger::Poll, Verification::from(QueryError::temporary("closed")).finding));
     bed.stop().await;
 }
 

@@ -24,11 +24,11 @@ impl Verifier {
     /// An application that enables or disables such a device must update the directory itself.
     pub async fn verify_without_dps(
         &self,
-        purpose: VerifyTrigger,
+        trigger: VerifyTrigger,
         device: &DeviceId,
         mapping: &Mapping,
     ) -> QueryResult<Verification> {
-        let mut check = Check::new(purpose, self.term.clock.now_ms());
+        let mut check = Check::new(trigger, self.term.clock.now_ms());
         let verification = self.compare_with_hubs(device, mapping, &mut check).await?;
         self.schedule_repeat(device, &check, &verification);
         Ok(verification)
@@ -40,17 +40,18 @@ impl Verifier {
         mapping: &Mapping,
         check: &mut Check,
     ) -> QueryResult<Verification> {
-        let purpose = check.purpose;
+        let trigger = check.trigger;
         let snapshot = self.term.directory.newest();
         let topology = snapshot.topology();
         let Some(hub) = mapping.hub.and_then(|no| topology.hub(no)) else {
             return Err(QueryError::permanent("the device is in no scope with a DPS host, and on no hub"));
         };
-        let priority = match purpose {
-            VerifyTrigger::Move => Priority::Spare,
-            _ => priority_of(purpose, &snapshot, Some(mapping)),
+        let priority = if trigger.is_full_check() {
+            priority_of(trigger, &snapshot, Some(mapping))
+        } else {
+            Priority::Spare
         };
-        let is_report = purpose == VerifyTrigger::Report;
+        let is_report = trigger.follows_hub_miss();
         let at_hub = if is_report {
             let presence = self.read_reported_presence(hub, device, mapping, check).await?;
             if presence.status() == Some(Status::Assigned) {
@@ -83,14 +84,14 @@ impl Verifier {
             presences.insert(no, self.term.azure.presence(destination, device, priority).await?);
             if locate(&presences) == Some(no) {
                 return self
-                    .record_move(member.migration, (device, mapping.epoch), event, purpose.evidence())
+                    .record_move(member.migration, (device, mapping.epoch), event, trigger.evidence())
                     .await;
             }
         }
-        if purpose == VerifyTrigger::Move {
+        if !trigger.is_full_check() {
             return Ok(Verification::new(Finding::Confirmed, 0));
         }
-        let dps_priority = self.dps_priority(purpose, device, mapping);
+        let dps_priority = self.dps_priority(trigger, device, mapping);
         // After a report, the search goes on even if the mapped hub is unread.
         let is_missing = at_hub.as_ref().is_ok_and(|presence| presence.status().is_none());
         if is_missing
@@ -125,11 +126,11 @@ impl Verifier {
             Some(other) => self.list_wrong_hub(device, mapping, ours, other),
             None => {
                 let verification = judge_at_mapped_hub(mapping, ours, at_hub?, location.is_some());
-                self.list_at_mapped_hub(purpose, device, mapping, &verification);
+                self.list_at_mapped_hub(trigger, device, mapping, &verification);
                 verification
             }
         };
-        if purpose == VerifyTrigger::Hint && is_missing && other_hub.is_none() {
+        if trigger.is_requested() && is_missing && other_hub.is_none() {
             return Ok(Verification { conclusion: check.failure(), ..verification });
         }
         if !is_report {
@@ -175,7 +176,7 @@ impl Verifier {
     /// Updates the drift of a device that no other hub has taken.
     fn list_at_mapped_hub(
         &self,
-        purpose: VerifyTrigger,
+        trigger: VerifyTrigger,
         device: &DeviceId,
         mapping: &Mapping,
         verification: &Verification,
@@ -185,7 +186,7 @@ impl Verifier {
         }
         match verification.finding.drift() {
             // No later report says that the device is back, so an entry would outlast the absence.
-            _ if purpose == VerifyTrigger::Report => {}
+            _ if trigger.follows_hub_miss() => {}
             Some(drift) => self.term.drifts.record(device, DriftAspect::Main, drift, mapping.scope),
             None => self.term.drifts.clear(device, DriftAspect::Main),
         }
@@ -195,7 +196,7 @@ impl Verifier {
     pub async fn search_for_orphan(&self, device: &DeviceId) -> QueryResult<Option<Drift>> {
         let snapshot = self.term.directory.newest();
         let mut presences = Presences::new();
-        let mut check = Check::new(VerifyTrigger::Hint, self.term.clock.now_ms());
+        let mut check = Check::new(VerifyTrigger::Reconcile, self.term.clock.now_ms());
         self.search_hubs(snapshot.topology(), device, &mut presences, &mut check).await?;
         let mut orphans = BTreeMap::new();
         for (no, presence) in &presences {

@@ -13,7 +13,7 @@ use crate::migration::{
 };
 use crate::{
     Delta, Hub, ObjectKind, Outcome, PlaceState, Proposal, Rejection, Revision, RouteKey, Timestamp,
-    TopologyChange, View,
+    TopologyChange, View, levels,
 };
 
 pub(in crate::decide) fn create(
@@ -24,7 +24,7 @@ pub(in crate::decide) fn create(
     now: Timestamp,
 ) -> DecideResult {
     // An outage must not wait for housekeeping.
-    let is_exempt = spec.is_evacuation() && view.feature_level() >= 7;
+    let is_exempt = spec.is_evacuation() && view.feature_level() >= levels::UNLIMITED_EVACUATIONS;
     if !is_exempt {
         check_migration_count(view)?;
     }
@@ -49,7 +49,7 @@ pub(in crate::decide) fn create(
     if let Some(place) = empty_source(view, spec) {
         // The cordon is all there is to do. The reason is replicated state, so rewording needs a feature level.
         head.phase = Phase::Completed;
-        let effect = if view.feature_level() >= 2 {
+        let effect = if view.feature_level() >= levels::MIGRATION_OPTIONS {
             "it no longer accepts new devices"
         } else {
             "it takes no newcomers now"
@@ -144,14 +144,14 @@ fn check_spec(spec: &MigrationSpec) -> Result<(), Rejection> {
 
 /// Rejects options that the cluster's feature level does not support yet.
 fn check_feature_level(view: &impl View, spec: &MigrationSpec) -> Result<(), Rejection> {
-    if spec.is_source_lost && view.feature_level() < 5 {
+    if spec.is_source_lost && view.feature_level() < levels::LOST_SOURCE {
         return Err(invalid_spec(
             spec,
             "a lost source needs feature level 5; upgrade all nodes and wait ten minutes",
         ));
     }
     let option = match spec.mode {
-        _ if view.feature_level() >= 2 => return Ok(()),
+        _ if view.feature_level() >= levels::MIGRATION_OPTIONS => return Ok(()),
         Mode::CutOver if (Ramp { nudge: None, ..spec.ramp.clone() }) != Ramp::default() => {
             "is a cut-over with a ramp or an abort rule"
         }

@@ -13,7 +13,7 @@ use crate::migration::{
 use crate::{
     BATCH_DEVICES_MAX, ChunkNo, Delta, DeviceId, Epoch, Evidence, EvidenceSource, Hub, HubName,
     ItemRejection, Mapping, MemberEvent, MemberUpdate, ObjectKind, Origin, Outcome, Rejection, StageChunk,
-    Status, Timestamp, View, WaveNo,
+    Status, Timestamp, View, WaveNo, levels,
 };
 
 impl<V: View> StepContext<'_, V> {
@@ -49,7 +49,7 @@ impl<V: View> StepContext<'_, V> {
             };
             match result {
                 Ok(NewMember { mapping, member, previous: None })
-                    if mapping.is_retired() && self.view.feature_level() == 8 =>
+                    if mapping.is_retired() && self.view.feature_level() == levels::RETIREMENT =>
                 {
                     draft.ledger.join(&member, source.no);
                     draft.ledger.leave(device, &member, source.no, MemberOutcome::Removed);
@@ -149,7 +149,7 @@ impl<V: View> StepContext<'_, V> {
                 .is_some_and(|previous| self.is_sent_elsewhere(device, &mapping, &previous)),
             is_settled: false,
             came_online: false,
-            is_retired: mapping.is_retired() && self.view.feature_level() >= 9,
+            is_retired: mapping.is_retired() && self.view.feature_level() >= levels::RETIRED_MEMBERS,
             source_origin: mapping.origin,
         };
         mapping.member = Some(member);
@@ -174,11 +174,13 @@ impl<V: View> StepContext<'_, V> {
         let phase = self.migration.head.paused_in.unwrap_or(self.phase());
         let level = self.view.feature_level();
         let is_allowed = match update.event {
-            MemberEvent::Settled if level >= 6 && phase.is_terminal() => return self.find_stragglers(update),
+            MemberEvent::Settled if level >= levels::FOUND_STRAGGLERS && phase.is_terminal() => {
+                return self.find_stragglers(update);
+            }
             _ if matches!(phase, Phase::Moving | Phase::Settling | Phase::RollingBack) => true,
             _ if self.migration.is_completing_retired() => true,
             MemberEvent::Instructed | MemberEvent::Arrived => self.migration.accepts_early_moves(level),
-            MemberEvent::Unsettled => level >= 5 && !phase.is_terminal(),
+            MemberEvent::Unsettled => level >= levels::EARLY_MOVES && !phase.is_terminal(),
             _ => false,
         };
         if !is_allowed {
@@ -208,8 +210,10 @@ impl<V: View> StepContext<'_, V> {
         if let Some(head) = draft.ledger.head(self.no()).filter(|_| instructed > 0) {
             head.record_instructed(&self.migration.spec.ramp, instructed, self.now);
         }
-        if let Some(head) =
-            draft.ledger.head(self.no()).filter(|_| uninstructed > 0 && self.view.feature_level() >= 2)
+        if let Some(head) = draft
+            .ledger
+            .head(self.no())
+            .filter(|_| uninstructed > 0 && self.view.feature_level() >= levels::MIGRATION_OPTIONS)
         {
             head.record_uninstructed(uninstructed);
         }
@@ -261,17 +265,17 @@ impl<V: View> StepContext<'_, V> {
             return Some(redirected);
         }
         let is_at_target = before.hub == Some(member.target);
-        let is_level_5 = self.view.feature_level() >= 5;
+        let has_early_moves = self.view.feature_level() >= levels::EARLY_MOVES;
         let is_released = member.wave.0 < self.migration.head.released;
         let follows = self.migration.head.follows_devices;
         // Otherwise only flips move the member.
         let moves_singly =
-            self.migration.spec.mode == Mode::Handover || is_level_5 && !is_released || follows;
+            self.migration.spec.mode == Mode::Handover || has_early_moves && !is_released || follows;
         let is_rolling_back = self.phase() == Phase::RollingBack;
         let is_immediate_rollback =
             self.migration.is_immediate_rollback() && (moves_singly || self.migration.head.returns_at_once);
         let moves_to = match update.event {
-            MemberEvent::Instructed if !member.is_instructed && (is_released || is_level_5) => {
+            MemberEvent::Instructed if !member.is_instructed && (is_released || has_early_moves) => {
                 member.is_instructed = true;
                 None
             }
@@ -279,7 +283,10 @@ impl<V: View> StepContext<'_, V> {
                 member.is_instructed = false;
                 // The device may have registered at the target unobserved. The operator's rollback must outrank
                 // that DPS record, or the next report would move the mapping to the target.
-                if is_immediate_rollback && !is_at_target && self.view.feature_level() >= 2 {
+                if is_immediate_rollback
+                    && !is_at_target
+                    && self.view.feature_level() >= levels::MIGRATION_OPTIONS
+                {
                     after.evidence = self.evidence_now(EvidenceSource::Operator);
                 }
                 None
@@ -290,7 +297,7 @@ impl<V: View> StepContext<'_, V> {
                 // A rollback must restore the enrollment, even if another tool has changed it.
                 let route = (member.target, Mode::Handover);
                 member.is_instructed |=
-                    is_level_5 && !is_without_lever(self.view.topology(), device, before, route);
+                    has_early_moves && !is_without_lever(self.view.topology(), device, before, route);
                 Some(member.target)
             }
             // The stored hub of a retired member changes without the device, which can reappear at its source.
@@ -303,7 +310,7 @@ impl<V: View> StepContext<'_, V> {
                 member.is_settled = true;
                 None
             }
-            MemberEvent::Unsettled if is_level_5 && member.is_settled => {
+            MemberEvent::Unsettled if has_early_moves && member.is_settled => {
                 member.is_settled = false;
                 None
             }
@@ -347,7 +354,8 @@ impl<V: View> StepContext<'_, V> {
             self.migration.has_switched_lookups() && mapping.evidence.source == EvidenceSource::Operator;
         let is_known_to_dps = !mapping.status.awaits_registration()
             && controlling_scope(self.view.topology(), device, mapping).is_ok();
-        let applies = is_switched && is_known_to_dps && self.view.feature_level() >= 8;
+        let applies =
+            is_switched && is_known_to_dps && self.view.feature_level() >= levels::CUT_OVER_EVIDENCE;
         if applies {
             mapping.evidence.source = EvidenceSource::Dps;
         }

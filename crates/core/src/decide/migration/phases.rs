@@ -4,7 +4,7 @@ use super::super::DecideResult;
 use super::super::assign::check_open;
 use super::{StepContext, StepDraft};
 use crate::migration::{MigrationSpec, Mode, Phase, Rollback};
-use crate::{Rejection, Route, RouteKey, StampNo, TopologyChange, View, WaveNo};
+use crate::{Rejection, Route, RouteKey, StampNo, TopologyChange, View, WaveNo, levels};
 
 impl<'v, V: View> StepContext<'v, V> {
     pub(super) fn begin_staging(&self) -> DecideResult {
@@ -113,7 +113,7 @@ impl<'v, V: View> StepContext<'v, V> {
 
     /// True for a handover to which the rules of feature level 2 apply.
     fn is_level_2_handover(&self) -> bool {
-        self.migration.spec.mode == Mode::Handover && self.view.feature_level() >= 2
+        self.migration.spec.mode == Mode::Handover && self.view.feature_level() >= levels::MIGRATION_OPTIONS
     }
 
     pub(super) fn pause(&self) -> DecideResult {
@@ -231,7 +231,8 @@ impl<'v, V: View> StepContext<'v, V> {
             return self.accept(draft, Vec::new());
         }
         let tally = self.migration.tally();
-        let abandons_traffic = self.migration.is_paused_by_traffic() && self.view.feature_level() >= 9;
+        let abandons_traffic =
+            self.migration.is_paused_by_traffic() && self.view.feature_level() >= levels::ABANDONED_TRAFFIC;
         let stragglers = match self.phase() {
             Phase::Paused if abandons_traffic => tally.total().saturating_sub(tally.settled()),
             Phase::Settling => tally.total().saturating_sub(tally.settled()),

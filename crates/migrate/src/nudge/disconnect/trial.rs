@@ -71,7 +71,7 @@ impl Disconnects {
         let query = self
             .term
             .mapping(device)?
-            .and_then(|mapping| self.ids.device_query(VerifyTrigger::Move, device, mapping.epoch).ok());
+            .and_then(|mapping| self.ids.device_query(VerifyTrigger::Poll, device, mapping.epoch).ok());
         let Some((scope, id)) = query.map(|query| (query.scope, query.registration)) else {
             return Ok(Some(false));
         };

@@ -2,8 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use berth_core::history::REGISTRATION_LEVEL;
-use berth_core::{HubNo, LabelSetNo, Labels, Mapping, Registration, ScopeNo, Status};
+use berth_core::{HubNo, LabelSetNo, Labels, Mapping, Registration, ScopeNo, Status, levels};
 use berth_proto::convert::{labels_message, status_message};
 use berth_proto::internal::ChangeGroup;
 use berth_proto::v1::DeviceState;
@@ -39,7 +38,7 @@ impl Groups {
         after: Option<&Mapping>,
     ) {
         let has_registrations =
-            meta.cluster.is_some_and(|cluster| cluster.feature_level >= REGISTRATION_LEVEL);
+            meta.cluster.is_some_and(|cluster| cluster.feature_level >= levels::HISTORY_IDS);
         let state = |m: &Mapping| {
             let registration = if m.registration == Registration::None { "" } else { OWN_REGISTRATION };
             (m.hub, m.status, m.scope, m.labels, m.scope.and(has_registrations.then_some(registration)))

@@ -1,10 +1,10 @@
 //! Builds the record of a command or a restore.
 
-use berth_core::history::{Cause, HISTORY_LEVEL, OWN_ACTOR};
+use berth_core::history::{Cause, OWN_ACTOR};
 use berth_core::migration::{MigrationChange, Wave};
 use berth_core::{
     Delta, HubNo, LabelSetNo, Labels, Mapping, Outcome, Proposal, Revision, Timestamp, Topology,
-    TopologyChange, WaveNo,
+    TopologyChange, WaveNo, levels,
 };
 use berth_proto::convert::{evidence_message, migration_name, time_message};
 use berth_proto::internal::{ChangeGroup, ChangeLog, ChangeRow};
@@ -24,7 +24,8 @@ const FRAMING_BYTES: usize = 12;
 
 /// Starts the log once the feature level allows it.
 pub(in crate::machine) fn start_if_due(meta: &mut MachineMeta) {
-    if meta.changes.is_none() && meta.cluster.is_some_and(|cluster| cluster.feature_level >= HISTORY_LEVEL) {
+    if meta.changes.is_none() && meta.cluster.is_some_and(|cluster| cluster.feature_level >= levels::HISTORY)
+    {
         let (start_revision, start_ms) = (meta.revision.0, meta.log_time.0);
         meta.changes = Some(ChangeLog { start_revision, start_ms, ..ChangeLog::default() });
     }

@@ -203,7 +203,7 @@ impl ModelDirectory {
         let move_kind = |mapping| self.model.migrations.move_kind(mapping, self.model.feature_level);
         // The fleet model covers the registries. Here, only the hub that DPS names can be read.
         let assigned = registration.assigned_hub(&self.model.topology, &device_id(index));
-        let identity = |no| match assigned == Some(no) && trigger != VerifyTrigger::Move {
+        let identity = |no| match assigned == Some(no) && trigger != VerifyTrigger::Poll {
             true => ObservedIdentity::Enabled,
             false => ObservedIdentity::Unknown,
         };

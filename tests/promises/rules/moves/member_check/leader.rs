@@ -110,7 +110,7 @@ impl MemberModel {
             self.finish_report(index);
             self.leader[index].check = None;
             let Some(epoch) = self.cluster.epoch(index) else { continue };
-            self.follow_verdict(index, epoch, self.judge(index, VerifyTrigger::Sweep));
+            self.follow_verdict(index, epoch, self.judge(index, VerifyTrigger::Background));
             if let Some(mapping) = self.cluster.mapping(index)
                 && let Some((policy, _)) = self.devices[index].enrollment()
                 && let Some(event) = event_after_restore(&self.cluster.model.topology, &mapping, &policy)
@@ -137,13 +137,13 @@ impl MemberModel {
         self.trace.push(format!("d{index}: the former member's enrollment: {verdict:?}"));
         self.leader[index].is_drift = matches!(verdict, EnrollmentVerdict::Drift(_));
         if verdict == EnrollmentVerdict::VerifyRegistration {
-            self.follow_verdict(index, mapping.epoch, self.judge(index, VerifyTrigger::Sweep));
+            self.follow_verdict(index, mapping.epoch, self.judge(index, VerifyTrigger::Background));
         }
     }
 
     /// Stops counting a straggler that Azure shows at its mapped hub.
     pub fn find_straggler(&mut self, index: usize) {
-        if self.phase().is_terminal() && self.judge(index, VerifyTrigger::Sweep) == Verdict::Confirmed {
+        if self.phase().is_terminal() && self.judge(index, VerifyTrigger::Background) == Verdict::Confirmed {
             self.cluster.record(index, Epoch(0), MemberEvent::Settled);
         }
     }
@@ -226,7 +226,7 @@ impl MemberModel {
             CheckRequest::ReadEnrollment => {
                 check.etag = device.enrollment_etag;
                 device.enrollment().map_or(CheckObservation::NoEnrollment, |(policy, registration)| {
-                    let verdict = self.cluster.judge(index, &registration, VerifyTrigger::Move);
+                    let verdict = self.cluster.judge(index, &registration, VerifyTrigger::Poll);
                     let recorded_hub = device.has_record.then(|| device.hub.parse().unwrap());
                     CheckObservation::Enrollment(Box::new(ObservedEnrollment {
                         policy,
@@ -255,7 +255,7 @@ impl MemberModel {
                 let hub = device.has_record.then(|| device.hub.parse().unwrap());
                 let state = device.registration();
                 let is_confirmed = matches!(state, ObservedRegistration::Assigned { .. })
-                    && self.judge(index, VerifyTrigger::Move) == Verdict::Confirmed;
+                    && self.judge(index, VerifyTrigger::Poll) == Verdict::Confirmed;
                 CheckObservation::Registration { state, hub, is_confirmed }
             }
             CheckRequest::DeleteRegistration => self.delete_registration(index, check),
@@ -265,7 +265,7 @@ impl MemberModel {
                     Some((epoch, verdict)) if epoch == check.epoch => {
                         Reply::Poll { verdict, is_shared: true }
                     }
-                    _ => Reply::Poll { verdict: self.judge(index, VerifyTrigger::Move), is_shared: false },
+                    _ => Reply::Poll { verdict: self.judge(index, VerifyTrigger::Poll), is_shared: false },
                 };
             }
         })

@@ -129,7 +129,7 @@ impl MemberModel {
         for (index, device) in self.devices.iter().enumerate() {
             assert!(!device.identities.has_marker(), "d{index}: left disabled: {:?}", device.identities);
             let is_confirmed = self.cluster.model.feature_level >= 6
-                && self.judge(index, VerifyTrigger::Sweep) == Verdict::Confirmed;
+                && self.judge(index, VerifyTrigger::Background) == Verdict::Confirmed;
             assert!(!is_confirmed || !self.is_counted(index), "d{index}: confirmed, but still counted");
         }
     }

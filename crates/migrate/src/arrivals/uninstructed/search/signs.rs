@@ -266,7 +266,7 @@ impl<'a> Look<'a> {
         let is_settled = mapping.member.is_some_and(|member| member.is_settled)
             && self.migration.head.phase != Phase::RollingBack;
         let trigger =
-            if is_settled || mapping.is_retired() { VerifyTrigger::Sweep } else { VerifyTrigger::Move };
+            if is_settled || mapping.is_retired() { VerifyTrigger::Background } else { VerifyTrigger::Poll };
         let mut may_lag = sign != Sign::Weak;
         let is_switched = self.is_switched(&self.term.directory.newest(), device);
         for _ in 0..ATTEMPTS_MAX {

@@ -37,9 +37,9 @@ fn flood_leaves_room_for_other_hubs_and_other_checks() {
 fn refused_report_does_not_replace_the_repeat_of_an_event() {
     let mut repeats = Repeats::default();
     let device = "d".parse().unwrap();
-    repeats.add_verification(&device, &at(1), VerifyTrigger::Hint, None, Duration::ZERO);
+    repeats.add_verification(&device, &at(1), VerifyTrigger::Reconcile, None, Duration::ZERO);
     repeats.add_to_backlog(&device, &at(1), Duration::ZERO);
     repeats.leave_backlog(&device);
     let works = Vec::from_iter(repeats.lanes().iter().map(|lane| lane.work));
-    assert_eq!(works, [Work::Verification(VerifyTrigger::Hint)]);
+    assert_eq!(works, [Work::Verification(VerifyTrigger::Reconcile)]);
 }

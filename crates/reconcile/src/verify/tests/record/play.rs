@@ -159,7 +159,7 @@ impl Play {
     async fn sweep(&self, case: &Case) {
         let verifier = &self.leader.verifier;
         let verify =
-            async || verifier.verify_now(VerifyTrigger::Sweep, &self.device, self.mapping().epoch).await;
+            async || verifier.verify_now(VerifyTrigger::Background, &self.device, self.mapping().epoch).await;
         let mut verification = verify().await;
         let snapshot = self.leader.term.directory.newest();
         for (index, listed) in case.hubs.iter().enumerate() {

@@ -120,11 +120,11 @@ async fn start_check(leader: &Leader, device: &DeviceId, trigger: Trigger) -> St
     let epoch = mapping.epoch;
     line::answer(match trigger {
         Trigger::Report => verifier.verify_not_found(device, epoch).await,
-        Trigger::Lookup => verifier.verify_for(VerifyTrigger::ReadThrough, device, epoch, MINUTE).await,
-        Trigger::Sweep => verifier.verify_now(VerifyTrigger::Sweep, device, epoch).await,
+        Trigger::Lookup => verifier.verify_for(VerifyTrigger::Lookup, device, epoch, MINUTE).await,
+        Trigger::Sweep => verifier.verify_now(VerifyTrigger::Background, device, epoch).await,
         Trigger::Operator => verifier.verify_device(device).await,
         Trigger::Revocation => verifier.verify_now(VerifyTrigger::Revocation, device, epoch).await,
-        Trigger::Poll => verifier.verify_now(VerifyTrigger::Move, device, epoch).await,
+        Trigger::Poll => verifier.verify_now(VerifyTrigger::Poll, device, epoch).await,
         Trigger::FindCopy => match verifier.find_copy(device, epoch).await {
             Ok(copy) => return copy.as_ref().map_or("no copy".to_owned(), line::drift),
             Err(error) => error.into(),
