@@ -51,6 +51,8 @@ impl Failure<'_> {
         self.moving.is_some_and(|moving| moving.to == self.hub)
     }
 
+    /// Returns true if the device may leave the called hub at any moment: the source in a move, or the target in a
+    /// rollback.
     fn is_leaving(&self) -> bool {
         self.moving
             .is_some_and(|moving| moving.retry_after.is_some() && moving.returning == self.is_at_target())
@@ -86,9 +88,13 @@ pub fn decide(failure: &Failure<'_>, report: &ReportResponse, now: SystemTime) -
     match (failure.offline_for, retry) {
         (None, Some(retry)) => retry,
         (None, None) => decide_not_found(failure, report),
+        // A member is offline at its old hub while it registers again, but most offline members are only asleep.
+        // A call each second would spend that hub's quota, and a lookup shows the move as well.
         (Some(offline_for), Some(Decision::CallAfter(delay))) if failure.is_leaving() => {
             await_departure(offline_for, failure.age, delay)
         }
+        // A device that has just moved needs a few seconds to connect. One that is switched off would tie up each
+        // caller until its deadline, so "offline" is final after that time.
         (Some(offline_for), Some(retry)) if offline_for < OFFLINE_WAIT_MAX => retry,
         (Some(_), _) => OFFLINE,
     }
@@ -137,28 +143,37 @@ fn arrival_delay(
         return None;
     }
     let phase = found.r#move.as_ref().map(Move::phase);
+    // The mapping changed less than a minute ago, so the device may still be on its way. A migration can switch
+    // lookups before the device registers or connects.
     let has_switched = matches!(phase, Some(MemberPhase::Arrived | MemberPhase::Settled));
+    // An operator or a rollback has changed the mapping, and DPS names the other hub until the device registers again.
     let must_register = report.drift() == DriftClass::Pending && !report.other_hub.is_empty();
-    // The epoch of a device that never moved still equals its revision.
+    // The device has its identity here but has yet to connect, and its migration may have ended. A device that never
+    // moved gets no such wait: its epoch still equals its revision.
     let must_connect = failure.offline_for.is_some() && found.revision > found.epoch;
     (has_switched || must_register || must_connect).then_some(DEFAULT_DELAY)
 }
 
 /// Returns `None` unless the device is about to get a hub.
 fn retry_without_hub(failure: &Failure<'_>, kind: NegativeKind, report: &ReportResponse) -> Option<Decision> {
+    // DPS removes the identity from the old hub before it names the new one. Calling the old hub again would only spend
+    // its quota, so the caller repeats the report. At the target, or for an offline device, the next call can succeed.
     let has_just_left =
         failure.offline_for.is_none() && !failure.is_at_target() && failure.age < ASSIGNMENT_WAIT_MAX;
     match kind {
         NegativeKind::Enrolling if has_just_left => Some(Decision::ReportAfter(ASSIGNMENT_POLL)),
         NegativeKind::Enrolling => Some(Decision::CallAfter(DEFAULT_DELAY)),
-        // The mapping has already switched and the finding is cached, so only the hub can show the arrival.
+        // Lookups have switched before the device, as in an evacuation. The finding is cached and can outlast the
+        // arrival, so only a call to the hub shows it.
         _ if report.drift() == DriftClass::Pending => {
-            // The cluster scales its delay by the age of the mapping.
+            // The cluster scales its delay by the age of the mapping. A device that is over a minute late is probably
+            // asleep, so the caller gets a temporary error instead of waiting until its deadline.
             let delay = suggested_delay(report);
             let is_late = delay >= scale_delay(DEFAULT_DELAY, MOVE_GRACE_PERIOD);
             Some(if is_late { NOT_ARRIVED } else { Decision::CallAfter(delay.min(PENDING_DELAY_MAX)) })
         }
-        // The source hub has removed the identity, and the target does not have it yet.
+        // The source hub has removed a member's identity, and the target does not have it yet. Outside a move, the
+        // same answer means that the device is gone.
         NegativeKind::Missing | NegativeKind::Unassigned => {
             move_delay(failure.moving).map(Decision::CallAfter)
         }
@@ -170,6 +185,8 @@ fn retry_without_hub(failure: &Failure<'_>, kind: NegativeKind, report: &ReportR
 fn decide_not_found(failure: &Failure<'_>, report: &ReportResponse) -> Decision {
     let report_again = Decision::ReportAfter(suggested_delay(report));
     match (report.finding(), &report.result) {
+        // Azure has the device at the hub that has just missed it, so one of the two answers is outdated. The device
+        // may just have arrived. Only one call follows at once, or a lasting contradiction would flood the hub.
         (ReportFinding::Confirmed, _) if !failure.retried_immediately => Decision::CallNow,
         (ReportFinding::Confirmed, _) => {
             Decision::Inconclusive("Azure confirms the hub that did not find the device")
@@ -178,17 +195,24 @@ fn decide_not_found(failure: &Failure<'_>, report: &ReportResponse) -> Decision 
         (ReportFinding::Stale, _) => report_again,
         // The check has stored a scope or a status, and the device is still unexplained.
         (ReportFinding::Changed, Some(ReportResult::Found(_))) => Decision::ReportAfter(ASSIGNMENT_POLL),
-        // `retry_after` is absent if the cluster has no way to verify the device.
+        // Azure has not answered, the budget is spent, or DPS may lag, so a later report can decide.
+        // `retry_after` is absent if waiting would not help.
         (ReportFinding::NotVerified, _) if report.retry_after.is_some() => report_again,
+        // DPS names another hub, and the mapping does not follow, as under the rule `enforce`. Either may be right, so
+        // the device is not gone. A duplicate names the hub of another device, and says nothing about this one.
         _ if !report.other_hub.is_empty() && report.drift() != DriftClass::Duplicate => {
             Decision::Inconclusive("Azure and the directory name different hubs")
         }
+        // A hub answers "not found" for a disabled device too. No move explains that, so it is final even at a target.
         (_, Some(ReportResult::Negative(negative))) if negative.kind() == NegativeKind::Disabled => {
             Decision::Final(no_hub_reason(negative.kind()))
         }
+        // A cut-over has switched lookups to this hub, and the device may sleep for days before it registers there.
+        // With a final "not found", the app would treat a working device as deleted.
         _ if failure.is_at_target() => NOT_ARRIVED,
         _ if is_misplaced(report) => Decision::Inconclusive("the device may be at another hub"),
         (_, Some(ReportResult::Negative(negative))) => Decision::Final(no_hub_reason(negative.kind())),
+        // Berth has access to neither a DPS nor a hub for this device, so the hub's own answer is all that is known.
         (ReportFinding::NotVerified, _) => Decision::Final("no other hub is known for the device"),
         _ if report.drift() == DriftClass::Duplicate => {
             Decision::Final("its registration belongs to another device")

@@ -39,17 +39,19 @@ impl Verifier {
         let Ok(Some(mapping)) = self.term.mapping(device) else { return };
         let clock = &self.term.clock;
         let has_stayed = self.unmoved.lock().get(device, epoch, clock.now_ms()).is_some();
+        // Apps keep reporting deleted devices, and DPS bills each read. The backlog therefore omits a device that is
+        // proven absent, or whose record showed no move in the last hour. A new epoch makes the report outdated.
         if mapping.epoch == epoch && !has_stayed && self.standing_proof(device, epoch).is_none() {
-            // An earlier read could miss the move, and the device would then stay out for an hour.
+            // DPS shows a move late. An earlier read could miss it, and keep the device out of the backlog for an hour.
             let due = clock.monotonic() + Duration::from_millis(DPS_LAG_MS);
             self.term.repeats.lock().add_to_backlog(device, &mapping, due);
         }
     }
 
-    /// The lanes take turns, so that the backlog of one stamp does not wait for that of another.
+    /// Starts one check in each lane before the next, so that the backlog of one stamp does not wait for another.
     pub(super) async fn start_backlog_checks(&self, lanes: Vec<Lane>) {
         let mut lanes = VecDeque::from(lanes);
-        // A round has budget for few reads.
+        // A round has budget for few reads, so each round starts with another lane.
         let round = self.rounds.fetch_add(1, Ordering::Relaxed);
         lanes.rotate_left(round.checked_rem(lanes.len()).unwrap_or(0));
         while let Some(lane) = lanes.pop_front() {
@@ -68,7 +70,8 @@ impl Verifier {
             self.term.repeats.lock().cancel(&device);
             return true;
         };
-        // An outage must not use up the attempts. A probe notices its end.
+        // A device has a limited number of attempts, and an outage of DPS would use them all up. A probe notices the
+        // outage's end. No app waits for this read, so it also waits for budget that nothing else uses.
         let gate = self.term.azure.dps_gate(scope);
         if gate.is_failing_dps() || !gate.has_leftover(DPS_OPERATIONS) {
             return false;
@@ -94,7 +97,8 @@ impl Verifier {
 
     /// Reads a device's record once, and acts only if it names another hub.
     ///
-    /// No hub has been asked, so this shows no absence. A cached confirmation would delay a later "not found".
+    /// No hub has been asked, so this shows no absence. A record that names the mapped hub is not cached as a
+    /// confirmation: the device may be deleted, and that finding would delay its final "not found".
     pub(crate) async fn follow_record(
         &self,
         device: &DeviceId,

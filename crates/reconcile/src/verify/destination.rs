@@ -49,36 +49,42 @@ impl Verifier {
         let now_ms = self.term.clock.now_ms();
         let left_ms = cache.update_twin_wait(device, epoch, |wait| wait.as_ref()?.left_ms(now_ms));
         match verification.finding {
-            // DPS lags behind the hub. Its next read must not come later because of the wait.
+            // DPS can still say "assigning" after the twin has appeared. That finding expires with the wait, so the
+            // next read of DPS comes no later than if the first report had read it.
             Finding::Negative { .. } => {
                 if let Some(left_ms) = left_ms {
                     verification.retry_after = verification.retry_after.min(Duration::from_millis(left_ms));
                     cache.shorten_finding(device, epoch, left_ms);
                 }
             }
-            // A batch of members arrives at once. After a refusal, the app would wait a whole second.
+            // A batch of members arrives at once, and their reads spend the stamp's DPS budget for a few tenths of a
+            // second. A refusal would make the app wait a whole second, so it keeps polling until the wait ends.
             Finding::NotVerified { ref cause, .. } if cause.is_budget_spent() && left_ms.is_some() => {
                 return awaited;
             }
-            // The absence has ended.
+            // The device is back at its mapped hub, so its next absence gets a new wait.
             Finding::Confirmed => cache.update_twin_wait(device, epoch, |wait| *wait = None),
             _ => {}
         }
         verification
     }
 
-    /// Returns the hub to which DPS should send an instructed member, unless lookups name that hub already, or DPS is slow.
+    /// Returns the hub to which DPS should send an instructed member, unless lookups name that hub already, or DPS is
+    /// slow.
     fn awaited_at(&self, device: &DeviceId, epoch: Epoch) -> Option<Hub> {
         let snapshot = self.term.directory.newest();
         let mapping = snapshot.device(device).ok()?.filter(|mapping| mapping.epoch == epoch)?;
         let state = MoveState::pending(snapshot.migrations(), &mapping)?;
         let topology = snapshot.topology();
-        // A hub does not find a disabled device either, although it has not left.
+        // A hub also answers "not found" for an identity that an operator or the disconnect nudge has disabled.
+        // Such a device has not left. Neither it nor a retired device is about to get a twin at the destination.
         let is_disabled = state.is_disabled || self.term.azure.markers.is_held(device);
         let is_live = state.is_instructed && !state.is_retired && !is_disabled;
         let scope = topology.scope(mapping.scope?).filter(|scope| scope.has_dps())?;
         let answered = self.term.azure.dps_failures.answered(scope.no);
         let is_slow = answered.is_some_and(|calls| calls.last_duration >= SLOW_DPS);
+        // After a cut-over, the app's own call has just asked the destination, so a twin read would show nothing new.
+        // If DPS is slow, the assignment can end during one read, and waiting for the twin would only delay that read.
         if !is_live || state.hub == state.arrival_hub() || is_slow {
             return None;
         }
@@ -92,6 +98,8 @@ impl Verifier {
         let has_finding = cache.verification(device, epoch).is_some();
         let is_due = cache.update_twin_wait(device, epoch, |wait| {
             let first = TwinWait { until_ms: now_ms + ASSIGNING_TTL_MS, next_read_ms: Some(now_ms) };
+            // Each absence gets one wait, so an expired one is not replaced. A cached finding means that DPS has been
+            // read already, and the wait could no longer save that read.
             *wait = wait.or((!has_finding).then_some(first));
             let open = wait.as_mut().filter(|wait| wait.left_ms(now_ms).is_some())?;
             let next_read_ms = open.next_read_ms.as_mut()?;

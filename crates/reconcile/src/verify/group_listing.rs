@@ -49,7 +49,8 @@ impl GroupListings {
         let snapshot = self.term.directory.newest();
         for scope in snapshot.topology().scopes().filter(|scope| scope.has_dps()) {
             let backlog = self.term.repeats.lock().backlog_in(scope.no) as u64;
-            // Under `enforce`, no row can repair a mapping.
+            // A page costs as much as one single read, so a listing pays only if the backlog has a device for each page.
+            // A scope with the rule `enforce` adopts no hub from DPS, so none of its rows could repair a mapping.
             if backlog == 0
                 || scope.repair == RepairRule::Enforce
                 || backlog < self.expected_pages(scope, snapshot.scope_devices(scope.no))
@@ -65,7 +66,8 @@ impl GroupListings {
         }
     }
 
-    /// A listing does not state its length. Until a sweep or a scan has counted the enrollments, any device may be in a group.
+    /// A listing does not state its length. Until a sweep or a scan has counted the enrollments, any device may be in a
+    /// group.
     fn expected_pages(&self, scope: &Scope, devices: u64) -> u64 {
         let individuals = self.term.enrolled(scope.no).map_or(0, |ids| ids.enrollments);
         let groups = self.term.group_index.settings(scope.no).map_or(1, |groups| groups.len() as u64);

@@ -18,7 +18,8 @@ use crate::term::drift::list::DriftAspect;
 impl Verifier {
     /// Verifies a device without using the cache. A device without DPS is compared with the hubs.
     pub async fn verify_now(&self, trigger: VerifyTrigger, device: &DeviceId, epoch: Epoch) -> Verification {
-        // A move sends two events, and callers repeat them. A reading within DPS's lag could not complete the proof.
+        // A retirement needs a second reading after DPS's lag. A move sends two events, and callers repeat them, so
+        // further requests arrive within that time. They could prove nothing, and must not postpone the second reading.
         if trigger.may_retire()
             && let Some(lag_left) = self.time_until_proof(device, epoch)
         {
@@ -31,6 +32,8 @@ impl Verifier {
             Err(error) => return error.into(),
         };
         match self.term.directory.newest().device(device) {
+            // DPS cannot be asked about a device that lacks a scope or a registration ID, so the hubs decide.
+            // `verify_for` rejects an outdated epoch.
             Ok(Some(mapping)) if mapping.epoch == epoch && !has_id => {
                 self.verify_without_dps(trigger, device, &mapping).await.unwrap_or_else(Verification::from)
             }
@@ -61,11 +64,14 @@ impl Verifier {
             if first.finding != Finding::Changed {
                 return first;
             }
-            // The new hub came from DPS alone. Its identity may be disabled or missing.
+            // The new hub came from DPS alone, whose record outlives a disabled or deleted identity. One registry read
+            // shows whether the device needs a second check, so the event of a normal move costs one DPS call.
             if !self.contradicts_repair(device).await {
                 return first;
             }
             let second = verify().await;
+            // The caller normally learns that the mapping has changed. But that answer would hide drift, a failed
+            // check or an absence that needs a second reading, and an event's consumer would not ask again.
             if second.awaits_proof
                 || matches!(second.finding, Finding::Drift(_) | Finding::NotVerified { .. })
             {
@@ -95,7 +101,8 @@ impl Verifier {
         identity.is_ok_and(|identity| identity.status() != Some(Status::Assigned))
     }
 
-    /// Returns false for a group's member, and for a device that its enrollment has just sent to its hub.
+    /// Returns false for a group's member, which has no enrollment of its own, and for a device that its enrollment
+    /// has just sent to its hub. Reading either enrollment would double the DPS calls for the events of a move.
     fn may_be_enrolled_elsewhere(&self, device: &DeviceId) -> bool {
         let Ok(Some(mapping)) = self.term.mapping(device) else { return false };
         let Ok(query) = self.ids.device_query(VerifyTrigger::Reconcile, device, mapping.epoch) else {
@@ -158,7 +165,9 @@ impl Verifier {
                 best = Some(verification);
             }
         }
-        if best.as_ref().is_none_or(|best| rank(&best.finding) == 0)
+        // No scope knows the device, but an application can create an identity without DPS. Listing it as an orphan
+        // lets the operator adopt it. After any other finding, the device may belong to a scope.
+        if best.as_ref().is_none_or(|best| rank(&best.finding) == RANK_UNKNOWN)
             && let Ok(Some(orphan)) = self.search_for_orphan(device).await
         {
             return Verification::new(Finding::Drift(orphan), 0);
@@ -211,7 +220,8 @@ impl Verifier {
         };
         let priority = self.event_priority(device);
         let found = self.check_stray_identity((device, mapping.as_ref()), hub, class, priority).await?;
-        // A device that was carried to this hub has been deleted there. Only its entry has prevented the retirement.
+        // A device that was carried to this hub by hand is not retired while it is listed as connected there. That entry
+        // has just ended, as after the identity's deletion, so a further check can retire the device.
         if is_elsewhere && self.term.drifts.connected_at(device).is_none() {
             self.queue_repeat(device, VerifyTrigger::Reconcile, Some(Duration::ZERO));
         }
@@ -219,13 +229,15 @@ impl Verifier {
     }
 }
 
+/// The rank of a scope that does not know the device.
+const RANK_UNKNOWN: u8 = 0;
 /// The rank of a finding that ends the search.
 const RANK_CONCLUSIVE: u8 = 4;
 
 /// Ranks the finding of one scope by how much it reveals about the device.
 fn rank(finding: &Finding) -> u8 {
     match finding {
-        Finding::Negative { kind: NoHubReason::Unknown, drift: None } => 0,
+        Finding::Negative { kind: NoHubReason::Unknown, drift: None } => RANK_UNKNOWN,
         Finding::Negative { .. } => 1,
         // A failure outranks an absence, because that scope may have the device.
         Finding::NotVerified { .. } => 2,

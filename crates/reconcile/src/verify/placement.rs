@@ -19,6 +19,8 @@ impl Verifier {
     /// Queues the placements that earlier leaders have not confirmed.
     pub(super) async fn inherit_placements(&self) -> QueryResult<()> {
         let collect = |found: &mut Vec<(DeviceId, Mapping)>, device: &str, mapping: &Mapping| {
+            // The queue of placements lives in the leader's memory. Without this, a device that the hook placed before
+            // an election would stay `ENROLLING` until a sweep, and batch lookups would return no hub for it.
             let is_placed =
                 mapping.status == Status::Enrolling && mapping.evidence.source == EvidenceSource::Hook;
             if is_placed && found.len() < QUEUED_MAX {
@@ -57,6 +59,8 @@ impl Verifier {
             return true;
         };
         let hub = query.mapping.hub.and_then(|no| query.snapshot.topology().hub(no));
+        // A device that has registered before may have a disabled identity, and must not become `ASSIGNED`.
+        // A first registration needs no such read. If the hub has no credential, the record in DPS must suffice.
         let registry = hub.filter(|hub| reads_registry && self.term.azure.has_credential(hub)).cloned();
         if !self.charge_check(&query, registry.as_ref()) {
             return false;
@@ -72,6 +76,8 @@ impl Verifier {
     }
 
     /// Charges both reads up front, so that a spent registry wastes no DPS call.
+    ///
+    /// No app waits for a confirmation, so it uses only spare budget, and leaves most of that to an evacuation.
     fn charge_check(&self, query: &DeviceQuery, registry: Option<&Hub>) -> bool {
         let azure = &self.term.azure;
         let mut gates = vec![azure.placement_gate(&query.scope)];
@@ -90,6 +96,8 @@ impl Verifier {
     ) -> QueryResult<()> {
         let azure = &self.term.azure;
         let record = azure.registration_record(&query.scope, &query.registration, Priority::Charged).await?;
+        // A hub's registry quota queues a burst of registrations, so the devices behind this one are still being assigned
+        // too. The lane pauses, or each of them would cost several DPS reads.
         if record.as_ref().is_some_and(|record| record.state == ObservedRegistration::Assigning) {
             self.term.repeats.lock().note_stall(lane, self.term.clock.monotonic());
         }
@@ -121,7 +129,7 @@ impl Verifier {
             Verdict::Moved(event) => self.record_member_event(query, event).await?,
             _ => return Err(QueryError::temporary("the hub has no identity for the device yet")),
         };
-        // The next report must read the registry.
+        // The identity may not have been read, so a cached confirmation must not answer the next report.
         self.term.cache.forget_finding(&query.device);
         Ok(verification)
     }

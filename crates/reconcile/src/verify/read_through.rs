@@ -103,6 +103,8 @@ impl Verifier {
                     }
                 }
             }
+            // An earlier lookup may have listed a hub that the directory could not accept. That entry is outdated only
+            // if every scope has answered, and none names such a hub.
             if failure.is_none() && not_adopted.is_none() {
                 self.term.drifts.clear(device, DriftAspect::Main);
             }
@@ -172,6 +174,8 @@ impl Verifier {
         let id = search.registration.as_ref();
         let result = self.ids.read_registration(&search.scope, &search.device, id, search.priority()).await;
         let (id, registration) = result.inspect_err(|error| {
+            // A failure of Azure is cached, so that repeated lookups do not add to it. A refusal by Berth's own budget
+            // is not, because the next lookup may find budget.
             if error.is_from_azure {
                 self.cache_search(
                     &search,
@@ -242,11 +246,14 @@ impl Verifier {
         let mut last = *updated;
         let deadline = self.term.clock.instant() + OTHERS_WAIT_MAX;
         let others = search.snapshot.topology().scopes().filter(|scope| scope.no != search.first);
-        let is_hint = search.trigger.is_requested();
-        let others = others.filter(|scope| scope.has_dps() && (scope.read_through || is_hint));
+        // A device that moves from test to production has a record in both scopes, and the older one names the wrong hub.
+        // An operator or an event asks every scope afresh. Any app can cause a lookup, so a lookup asks only the scopes
+        // that allow read-through, and skips those that have recently had no hub for the device.
+        let is_requested = search.trigger.is_requested();
+        let others = others.filter(|scope| scope.has_dps() && (scope.read_through || is_requested));
         for scope in self.term.azure.dps_failures.in_turn(others).concat() {
             let cached = self.term.cache.search(scope.no, &search.device);
-            if !is_hint && matches!(cached, Some((Finding::Negative { .. }, _))) {
+            if !is_requested && matches!(cached, Some((Finding::Negative { .. }, _))) {
                 continue;
             }
             // A device usually has the same registration ID in every scope.
@@ -256,6 +263,7 @@ impl Verifier {
             // Most devices are in one scope, so a slow scope must not delay the lookup for long.
             let result = self.term.azure.registration(scope, &id, search.priority());
             let response = self.term.clock.timeout_at(deadline, result).await;
+            // In another scope, the same registration ID can belong to another device, whose record does not count.
             if let Ok(Ok(ObservedRegistration::Assigned { hub, device, updated })) = response
                 && device == search.device
                 && updated > last
@@ -271,6 +279,8 @@ impl Verifier {
     /// Records that DPS has the device on a hub that the directory cannot accept.
     fn record_not_adopted(&self, search: &DeviceSearch, drift: Drift) -> Verification {
         self.term.drifts.record(&search.device, DriftAspect::Main, &drift, Some(search.scope.no));
+        // Another mapping holds this registration ID. The entry keeps it, so that `--adopt` can take it from that
+        // mapping.
         if let Some(id) = &search.registration
             && drift.class == DriftClass::Duplicate
         {
@@ -280,6 +290,8 @@ impl Verifier {
     }
 
     fn cache_search(&self, search: &DeviceSearch, finding: Finding, mut ttl_ms: u64) -> Verification {
+        // An app can call a new device just before it registers. The first miss is therefore cached only briefly, or it
+        // would hide the device for a minute. The time doubles while apps keep asking.
         if matches!(finding, Finding::Negative { .. }) {
             ttl_ms = ttl_ms.min(self.term.cache.next_negative_ttl_ms(
                 Some(search.first),

@@ -30,13 +30,15 @@ impl Verifier {
             let result = self.verify_for(VerifyTrigger::Lookup, device, epoch, RECHECK_WAIT_MAX).await;
             let Ok(Some(mapping)) = self.term.mapping(device) else { return Ok(true) };
             let is_new = mapping.hub.is_none();
+            // A sweep or an event may have seen the device at another hub, as after an operator has carried it there.
             let listed = self.term.drifts.of_device(device).into_iter();
             let listed_at = listed
                 .filter(|(_, entry)| entry.is_connected || entry.drift.is_elsewhere())
                 .find_map(|(_, entry)| entry.drift.theirs.hub);
             let problem = match (result.finding, result.conclusion) {
                 (Finding::Changed | Finding::Superseded, _) => return Ok(true),
-                // Neither status tells an app that the device is gone.
+                // The arms below keep an app from taking the stored status as "the device is gone". `DISABLED` and
+                // `ENROLLING` do not say that, so the lookup returns them whatever the check has found.
                 _ if matches!(mapping.status, Status::Disabled | Status::Enrolling) => return Ok(false),
                 (Finding::Negative { kind: NoHubReason::Enrolling, .. }, _) => {
                     return Err(ApiError::NoHub {
@@ -47,16 +49,21 @@ impl Verifier {
                     });
                 }
                 (_, Some((Conclusion::Elsewhere { .. }, problem))) => problem,
+                // A device that never had a hub may have just registered, so the app waits while a hub or DPS cannot be
+                // read. A permanent failure, such as a mapping without a scope, would make it wait for ever.
                 (_, Some((Conclusion::Unread, problem))) if is_new => problem,
                 (Finding::NotVerified { problem, cause }, _)
                     if is_new && cause != FailureCause::Permanent =>
                 {
                     problem
                 }
+                // Azure has the device at a hub that the mapping may not take, so the device may work. A duplicate is
+                // different: that registration belongs to another device.
                 (Finding::Drift(drift), None) if drift.class != DriftClass::Duplicate => {
                     format!("it has the drift {}; see `berth reconcile device`", drift.class.name())
                 }
-                // A stored status is final if its check fails, unless an earlier check has found the device.
+                // A retirement or a stored failure stays final even if this check has failed, unless the drift list shows
+                // the device at another hub.
                 _ => match listed_at {
                     Some(hub) => seen_at(&hub),
                     None => return Ok(false),

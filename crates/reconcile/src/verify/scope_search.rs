@@ -2,7 +2,9 @@
 
 use std::time::Duration;
 
-use berth_core::reconcile::{DRIFT_TTL_MS, DpsReading, DriftSide, ObservedIdentity, ObservedRegistration};
+use berth_core::reconcile::{
+    DRIFT_TTL_MS, DpsReading, DriftSide, Identities, ObservedIdentity, ObservedRegistration,
+};
 use berth_core::{DeviceId, Mapping, RegistrationId, Scope};
 use tokio::time::Instant;
 
@@ -29,23 +31,28 @@ impl Verifier {
         priority: Priority,
         check: &mut Check,
     ) -> QueryResult<Option<Verification>> {
-        // Background work has waited only for the budgets of the mapped scope and hub.
+        // Background work has waited only for the budgets of the mapped scope and hub. Its reads of other scopes must
+        // wait for theirs, or they would fail at once.
         let priority = if priority == Priority::Immediate { Priority::Urgent } else { priority };
         let snapshot = self.term.directory.newest();
         let scopes = snapshot.topology().scopes();
         let scopes = scopes.filter(|scope| scope.has_dps() && mapping.scope != Some(scope.no));
         let (required, others): (Vec<_>, Vec<_>) = scopes.partition(|scope| self.is_required(scope, mapping));
         let [answering, failing] = self.term.azure.dps_failures.in_turn(others);
-        // A timeout exempts a scope from the proof, so those that are asked last get their own time.
-        for turn in [[required, answering].concat(), failing] {
+        // A proof can do without an optional scope that times out. Scopes whose last call has failed are asked last,
+        // with a deadline of their own. Otherwise a slow scope could use up the time of one that has recovered and has
+        // the device.
+        for group in [[required, answering].concat(), failing] {
             let deadline = self.term.clock.instant() + SCOPES_WAIT_MAX;
-            for scope in turn {
+            for scope in group {
                 let error =
                     match self.search_one_scope(scope, device, mapping, priority, deadline, check).await {
                         Ok(None) => continue,
                         Err(error) if error.is_from_azure => error,
                         result => return result,
                     };
+                // Berth can never read a scope without a configured credential, so a proof does without it. A refused
+                // credential is an outage like any other: that scope may have sent the device to one of its hubs.
                 if scope.credential_ref.is_empty() {
                     continue;
                 }
@@ -59,7 +66,8 @@ impl Verifier {
         Ok(None)
     }
 
-    /// Returns `Some` if a scope that could not be read may have sent the device to another hub. It names a hub that has the identity.
+    /// Returns `Some` if a scope that could not be read may have sent the device to another hub. It names a hub that
+    /// has the identity.
     pub(super) async fn find_in_unread_scopes(
         &self,
         query: &DeviceQuery,
@@ -71,6 +79,7 @@ impl Verifier {
         let deadline =
             self.term.clock.instant() + if is_sweep { SCOPES_WAIT_MAX } else { UNREAD_HUBS_WAIT_MAX };
         for hub in check.unread_scope_hubs.clone().into_iter().filter_map(|no| topology.hub(no)) {
+            // The mapped hub is known to lack the device. An offline hub may be a standby, with a copy of every identity.
             if query.mapping.hub == Some(hub.no) || topology.is_offline(hub) {
                 continue;
             }
@@ -84,8 +93,10 @@ impl Verifier {
                     let status = identity.status();
                     return Some(DriftSide { hub: status.map(|_| hub.name.clone()), status });
                 }
-                // Another stamp's outage must not hide a deletion. But without a record of its own to compare, a
-                // retirement would outrank an earlier registration in that scope for good.
+                // Both the scope and its hub are down. That outage of another stamp must not hide a deletion, so a
+                // device with a record is retired. It returns when the scope answers, because the two records are
+                // compared. Without a record, the retirement would outrank that scope's registration for good, so a
+                // sweep keeps the device.
                 _ if is_sweep && registration.is_absent() => {
                     return Some(DriftSide::default());
                 }
@@ -120,7 +131,9 @@ impl Verifier {
         };
         let mut id = self.likely_registration(scope, device, mapping);
         let mut record = read(&id).await?;
-        // The ID was a guess. Only the scope's enrollments can show another one.
+        // An imported device has no registration ID, so `id` is a guess. The device may be enrolled under another ID,
+        // which only a scan of the enrollments shows. Without it, an app would get "not found" for a device that has
+        // moved.
         if record.is_absent() && is_required && check.trigger.follows_hub_miss() {
             if let Err(error) = self.ids.await_scan(scope, ScanFreshness::ThisTerm, Some(mapping)).await {
                 check.add_failed_scope(error);
@@ -131,10 +144,14 @@ impl Verifier {
                 record = read(&id).await?;
             }
         }
+        // An optional scope may be a test instance, so its old records do not affect the proof. But any scope that is
+        // assigning the device is about to give it a hub, and the app must wait for that.
         if is_required || record == ObservedRegistration::Assigning {
             self.term.absences.note_registration(device, mapping.epoch, &record);
             check.add_registration(&record);
         }
+        // DPS has sent the device to a hub that the topology lacks. The judge ignores such a record, and no search reads
+        // that hub, so the device would otherwise count as gone.
         if let ObservedRegistration::Assigned { hub, .. } = &record
             && is_required
             && self.term.directory.newest().topology().resolve_hub(hub).is_none()
@@ -143,12 +160,12 @@ impl Verifier {
         }
 
         let Some(id) = &id else { return Ok(None) };
-        // The device's own scope has ignored any identity that this one explains, so only the mapped hub's reading applies.
-        let mut identities = check.identities.clone();
-        identities.retain(|hub, _| mapping.hub == Some(*hub));
+        let identities = only_mapped_hub(check.identities.clone(), mapping);
         let candidate = Candidate { scope, id, is_new: false };
         let found = self.compare_record((device, mapping), candidate, &record, &identities, priority).await;
         let found = found.inspect_err(|error| {
+            // Following a device without a scope needs the registry, which its reports read only on leftover budget.
+            // The kept record shows that the device may have moved, so its next report uses the reports' share.
             if is_required && error.cause.is_budget_spent() {
                 self.term.absences.keep_registration(device, mapping.epoch, &record);
             }
@@ -158,4 +175,13 @@ impl Verifier {
         }
         Ok((found.finding != Finding::Confirmed).then_some(found))
     }
+}
+
+/// Drops the identities at other hubs than the mapped one, so that the judge of another scope reads them again.
+///
+/// The check of the device's own scope stores an identity as missing if another scope explains it. With that reading,
+/// the other scope's record would look like the leftover of a test, and the mapping would not follow it.
+fn only_mapped_hub(mut identities: Identities, mapping: &Mapping) -> Identities {
+    identities.retain(|hub, _| mapping.hub == Some(*hub));
+    identities
 }

@@ -10,6 +10,7 @@ use berth_core::{
 
 use super::Verifier;
 use super::device::{VERIFY_WAIT_MAX, drift_class};
+use crate::azure::api::RegistrationRecord;
 use crate::azure::gate::Priority;
 use crate::node::directory::{directory_side, dps_address, feature_level};
 use crate::outcome::{FailureCause, Finding, QueryError, QueryResult, Verification};
@@ -38,7 +39,7 @@ impl Verifier {
         self.compare_record((device, &mapping), candidate, &record, &Identities::new(), priority).await
     }
 
-    /// Reads a registration record. That of another device counts as none.
+    /// Reads a registration record in another scope, as [`last_assignment`] interprets it.
     pub(super) async fn read_record(
         &self,
         device: &DeviceId,
@@ -47,16 +48,7 @@ impl Verifier {
         priority: Priority,
     ) -> QueryResult<ObservedRegistration> {
         let record = self.term.azure.registration_record(scope, id, priority).await?;
-        let Some(record) = record.filter(|record| record.belongs_to(device)) else {
-            return Ok(ObservedRegistration::NotEnrolled);
-        };
-        // A failed registration leaves the device at the hub of its previous one.
-        if let ObservedRegistration::Failed { updated, .. } = record.state
-            && let Some(hub) = record.recorded_hub()
-        {
-            return Ok(ObservedRegistration::Assigned { hub, device: device.clone(), updated });
-        }
-        Ok(record.state)
+        Ok(last_assignment(record, device))
     }
 
     /// Judges the record of a candidate, and applies the verdict. It does not read the known `identities` again.
@@ -90,6 +82,8 @@ impl Verifier {
             feature_level: feature_level(&snapshot),
         };
         let mut other = OtherScope { id, own: &own, is_new, is_connected: false };
+        // The device's own scope has no record, and the other record may be older than the mapping, as a test leaves it.
+        // Only a connection at that record's hub shows that the device uses it. The judge then lists `WRONG_HUB`.
         if own.is_absent()
             && let Some(hub) =
                 record.assigned_hub(snapshot.topology(), device).and_then(|no| snapshot.topology().hub(no))
@@ -141,10 +135,7 @@ impl Verifier {
             let verdict = judge_other_scope(topology, &JudgeInput { identities: &identities, ..case }, other);
             let Verdict::QueryIdentity(no) = verdict else { return Ok(verdict) };
             let hub = topology.hub(no).ok_or_else(QueryError::superseded)?;
-            let identity = match self.term.azure.identity(hub, case.device, priority).await {
-                Err(error) if error.is_from_azure => ObservedIdentity::Unknown,
-                identity => identity?,
-            };
+            let identity = unknown_if_hub_fails(self.term.azure.identity(hub, case.device, priority).await)?;
             identities.insert(no, identity);
         }
     }
@@ -159,12 +150,14 @@ impl Verifier {
         let aspect = DriftAspect::OtherScope;
         let scope = Some(candidate.scope.no);
         let Some(drift) = drift else {
+            // A device has one entry for all other scopes. A record that does not count must not end that of a third
+            // scope.
             if drifts.recorded(device, aspect).is_some_and(|entry| entry.scope == scope) {
                 drifts.clear(device, aspect);
             }
             return Verification::new(Finding::Confirmed, 0);
         };
-        // The device may depend on an identity that was listed as a duplicate.
+        // The device may use an identity that was listed as a duplicate, and the advice for a duplicate is to delete it.
         drifts.retain(device, |aspect, _| !matches!(aspect, DriftAspect::StrayIdentity(_)));
         drifts.record(device, aspect, &drift, scope);
         drifts.set_registration(device, aspect, candidate.id);
@@ -184,6 +177,8 @@ impl Verifier {
             match self.check_other_scope(device, Candidate { scope, id: &id, is_new: false }, priority).await
             {
                 Ok(verification) if verification.finding == Finding::Confirmed => {}
+                // A later scope may still have the device. If none does, the failure keeps the caller from concluding
+                // that.
                 Err(error) if error.is_from_azure => result = Err(error),
                 found => return found.map(Some),
             }
@@ -204,6 +199,8 @@ impl Verifier {
                 Ok(record) if record.assigned_hub(snapshot.topology(), device) == Some(hub) => {
                     return Ok(true);
                 }
+                // A scope that is down may explain the identity, so the check fails. A scope whose credential is missing
+                // or refused is skipped.
                 Err(error) if error.cause != FailureCause::NoDpsAccess => return Err(error),
                 _ => {}
             }
@@ -231,7 +228,9 @@ impl Verifier {
         addresses
     }
 
-    /// A device usually has the same registration ID in every scope.
+    /// Guesses the device's registration ID in `scope`. A device usually has the same one in every scope.
+    ///
+    /// A known ID that only repeats the device ID may itself be a guess, so the mapping's ID goes first.
     pub(super) fn likely_registration(
         &self,
         scope: &Scope,
@@ -301,4 +300,26 @@ impl Verifier {
         .await
         .into_result()
     }
+}
+
+/// Returns where another scope has last sent the device. The record of another device with the same ID counts as none.
+///
+/// A failed registration leaves the device at the hub of its previous one, which the record still names. The judge
+/// of other scopes considers only assignments, and would miss a device that works there.
+fn last_assignment(record: Option<RegistrationRecord>, device: &DeviceId) -> ObservedRegistration {
+    let Some(record) = record.filter(|record| record.belongs_to(device)) else {
+        return ObservedRegistration::NotEnrolled;
+    };
+    if let ObservedRegistration::Failed { updated, .. } = record.state
+        && let Some(hub) = record.recorded_hub()
+    {
+        return ObservedRegistration::Assigned { hub, device: device.clone(), updated };
+    }
+    record.state
+}
+
+/// Lets the judge of another scope decide without a hub that fails. A device whose mapped hub cannot be read may
+/// still work there, so it keeps its mapping. The newer registration is listed as drift instead of failing the check.
+fn unknown_if_hub_fails(identity: QueryResult<ObservedIdentity>) -> QueryResult<ObservedIdentity> {
+    identity.or_else(|error| if error.is_from_azure { Ok(ObservedIdentity::Unknown) } else { Err(error) })
 }

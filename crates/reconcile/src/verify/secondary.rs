@@ -27,6 +27,9 @@ impl Verifier {
     ) -> QueryResult<Verification> {
         let aspect = DriftAspect::StrayIdentity(hub.no);
         let mut class = match class {
+            // An identity at the mapped hub is normally the device's own. But a move can map a retired device to a hub
+            // that has only a copy, such as a standby. That copy does not revive the device, so it is listed for the
+            // operator.
             Some(class)
                 if mapping.is_none_or(|mapping| mapping.hub != Some(hub.no) || mapping.is_retired()) =>
             {
@@ -36,12 +39,14 @@ impl Verifier {
         };
         let (identity, is_connected) = self.term.azure.identity_and_connection(hub, device, priority).await?;
         let status = identity.status();
-        let is_proven = class == DriftClass::Duplicate;
+        let is_at_mapped_hub = class == DriftClass::Duplicate;
+        // The advice for a duplicate is to delete it, so any doubt makes the entry pending. Another scope may have
+        // registered the device here since, or cannot be read. Or the identity is connected: an operator has changed the
+        // device's host name, and DPS still names the old hub.
         if let Some(mapping) = mapping
             && status.is_some()
             && class == DriftClass::Duplicate
         {
-            // The identity is in use if another scope has registered the device since.
             match self.search_other_scopes((device, mapping), hub.no, priority).await {
                 // The record may be outdated. A revoked device must use no identity.
                 Ok(None) if is_connected && mapping.status != Status::Disabled => class = DriftClass::Pending,
@@ -64,11 +69,14 @@ impl Verifier {
             theirs: DriftSide { hub: Some(hub.name.clone()), status: shown },
         });
         let found = self.term.drifts.update(device, aspect, drift, mapping.and_then(|mapping| mapping.scope));
+        // DPS keeps naming the mapped hub for such a device. Without this mark, the next check would take the entry
+        // as refuted, or retire a device that works here.
         if is_connected && mapping.is_some() {
-            self.term.drifts.set_connected(device, aspect, is_proven);
+            self.term.drifts.set_connected(device, aspect, is_at_mapped_hub);
         }
-        // The device may have been carried to this hub, so an earlier "not found" no longer stands.
-        if is_connected && !is_proven {
+        // The device is connected here, and nothing shows it at its mapped hub. An operator may have carried it here, so
+        // apps must not get a final "not found" from an earlier proof or from the cache.
+        if is_connected && !is_at_mapped_hub {
             self.term.absences.forget_proof(device);
             self.term.cache.forget_finding(device);
         }
@@ -116,8 +124,9 @@ impl Verifier {
             EnrollmentVerdict::Drift(drift) => Some(drift.clone()),
             EnrollmentVerdict::Agrees | EnrollmentVerdict::VerifyRegistration => None,
         };
+        // The cache may say that Berth has already pointed this enrollment at the mapped hub. Someone has changed it
+        // since, so enforcing must write again. A member's enrollment belongs to its migration.
         if verdict != EnrollmentVerdict::Agrees && query.mapping.member.is_none() {
-            // An earlier write no longer holds, so enforcing must write again.
             self.term.cache.forget_enrollment(device);
         }
         let verification = self.term.drifts.update(device, DriftAspect::EnrolledHub, drift, Some(scope.no));
@@ -131,6 +140,7 @@ impl Verifier {
 pub(crate) fn stray_class(verification: &Verification) -> Option<DriftClass> {
     match (verification.proof, &verification.finding) {
         (Proof::Full, _) => Some(DriftClass::Duplicate),
+        // DPS is assigning the device, and this identity may be its new one.
         (_, Finding::Negative { kind: NoHubReason::Enrolling, .. }) => None,
         (Proof::Registry, _) => Some(DriftClass::Pending),
         (_, Finding::Negative { kind: NoHubReason::Unknown, drift: None }) => Some(DriftClass::Orphan),

@@ -46,6 +46,7 @@ impl Verifier {
         let Some(hub) = mapping.hub.and_then(|no| topology.hub(no)) else {
             return Err(QueryError::permanent("the device is in no scope with a DPS host, and on no hub"));
         };
+        // A migration polls its members many times, so a poll waits for spare budget.
         let priority = if trigger.is_full_check() {
             priority_of(trigger, &snapshot, Some(mapping))
         } else {
@@ -65,17 +66,12 @@ impl Verifier {
         };
         check.hub_read_ms = self.term.clock.now_ms();
         let expected = expected_move(snapshot.migrations(), mapping, feature_level(&snapshot));
-        let presence = match at_hub.clone() {
-            // A revocation does not show that the device has left. Only a connection elsewhere does.
-            Ok(Presence::Revoked) => Presence::Unread,
-            // Only in a handover does an operator disable an identity to signal a move.
-            Ok(Presence::Disabled) if expected.is_none() => Presence::Unread,
-            // A device can leave a hub that is known to be lost.
-            Err(_) if topology.is_offline(hub) => Presence::Unread,
-            presence => presence?,
-        };
+        let presence = mapped_hub_presence(at_hub.clone(), expected.is_some(), topology.is_offline(hub))?;
         let mut presences = Presences::from([(hub.no, presence)]);
 
+        // Two tenants can share an ID, so a mapping follows by itself only to the destination of its migration.
+        // An offline destination may be a standby, whose copy shows no move. A report also skips a destination without
+        // a credential, as every proof does, because that read would fail its whole check.
         if let Some((no, event)) = expected
             && let Some(destination) = topology.hub(no).filter(|hub| !topology.is_offline(hub))
             && let Some(member) = mapping.member
@@ -92,19 +88,23 @@ impl Verifier {
             return Ok(Verification::new(Finding::Confirmed, 0));
         }
         let dps_priority = self.dps_priority(trigger, device, mapping);
-        // After a report, the search goes on even if the mapped hub is unread.
+        // An imported device has no scope, but may use DPS, so the scopes are asked when its hub lacks it. After a
+        // report, that includes a hub that Berth cannot read, because the app has just got "not found" there.
         let is_missing = at_hub.as_ref().is_ok_and(|presence| presence.status().is_none());
         if is_missing
             && let Some(found) = self.search_for_missing(device, mapping, dps_priority, check).await?
         {
             match found.finding.drift().and_then(|drift| drift.theirs.hub.as_ref()) {
-                // No reading supports this drift, so a gateway must search the hubs itself.
+                // A scope names another hub, but the mapping cannot follow while its own hub is unread. An answer with
+                // that drift would keep a gateway from searching the hubs itself, so the device counts only as seen
+                // elsewhere.
                 Some(other) if is_report && check.readings.mapped_hub != HubReading::Absent => {
                     check.add_presence(other)
                 }
                 _ => return Ok(found),
             }
         }
+        // A disabled mapping never follows a copy, so no other hub needs to be read.
         if mapping.status == Status::Disabled {
             check.exempt_other_hubs();
         } else {
@@ -112,6 +112,8 @@ impl Verifier {
         }
         let location = locate(&presences);
         let other_hub = location.filter(|no| *no != hub.no).and_then(|no| topology.hub(no));
+        // The device uses another hub, although its old identity remains. A scope may have sent it there. That record
+        // takes precedence, because an adoption must store the scope too.
         if !is_missing
             && other_hub.is_some()
             && let Some(found) = self.search_for_missing(device, mapping, dps_priority, check).await?
@@ -130,6 +132,8 @@ impl Verifier {
                 verification
             }
         };
+        // The device may be at a hub that the search could not read. The answer names that hub, or the operator would
+        // see only `MISSING`.
         if trigger.is_requested() && is_missing && other_hub.is_none() {
             return Ok(Verification { conclusion: check.failure(), ..verification });
         }
@@ -138,7 +142,8 @@ impl Verifier {
         }
 
         let verification = if let Some(destination) = awaiting_hub(&snapshot, mapping) {
-            // An operator deletes or disables the old identity to move the device.
+            // An operator deletes or disables the old identity to move the device. The app must wait for its arrival,
+            // and take neither "not found" nor "disabled" as final.
             let problem = format!(
                 "the device is moving to hub `{}`, and Berth has not seen it there yet",
                 destination.name
@@ -148,11 +153,14 @@ impl Verifier {
                 CONFIRMED_TTL_MS,
             )
         } else if is_missing || other_hub.is_some() {
+            // A cut-over has switched the mapping, and the device may not have been reconfigured yet. Its absence from
+            // the new hub must not become a final "not found".
             let is_expected = mapping.member.is_some() && mapping.is_switched();
             check.readings.movement = if is_expected { Movement::Expected } else { membership(mapping) };
             check.add_presences(topology, mapping, &presences);
             self.conclude_absence(device, mapping, check, verification)
         } else {
+            // The identity exists, but is disabled. A hub answers "not found" for that too.
             let drift = verification.finding.drift().cloned();
             Verification::new(Finding::Negative { kind: NoHubReason::Disabled, drift }, NEGATIVE_TTL_MS)
         };
@@ -181,11 +189,14 @@ impl Verifier {
         mapping: &Mapping,
         verification: &Verification,
     ) {
+        // The advice for a duplicate is to delete it. Such an entry ends unless the device is known not to use that
+        // identity.
         if verification.proof != Proof::Full {
             self.term.drifts.retain(device, |aspect, drift| !is_second_identity(aspect, drift));
         }
         match verification.finding.drift() {
-            // No later report says that the device is back, so an entry would outlast the absence.
+            // Apps report only failures, so no report says that the device is back. An entry from a report would
+            // outlast a short absence.
             _ if trigger.follows_hub_miss() => {}
             Some(drift) => self.term.drifts.record(device, DriftAspect::Main, drift, mapping.scope),
             None => self.term.drifts.clear(device, DriftAspect::Main),
@@ -211,10 +222,30 @@ impl Verifier {
                 self.term.drifts.clear(device, aspect);
             }
         }
+        // A sole identity is the device, even if it is disabled. Among several, only the one in use may be adopted.
         if orphans.len() == 1 {
             return Ok(orphans.into_values().next());
         }
         Ok(locate(&presences).and_then(|no| orphans.remove(&no)))
+    }
+}
+
+/// Returns the mapped hub's reading for [`locate`]. With `Unread`, only a connection elsewhere shows a move.
+fn mapped_hub_presence(
+    read: QueryResult<Presence>,
+    may_move: bool,
+    is_offline: bool,
+) -> QueryResult<Presence> {
+    match read {
+        // An operator has revoked the device, and given a status reason. Its enabled copy at another hub must not
+        // count as its new home, or a stolen device would be mapped to an identity that admits it.
+        Ok(Presence::Revoked) => Ok(Presence::Unread),
+        // Only in a handover or its rollback does an operator disable the old identity to move a device.
+        // At any other time, that is a revocation too.
+        Ok(Presence::Disabled) if !may_move => Ok(Presence::Unread),
+        // An offline hub is expected to fail. That must not end the check, because the device can have left it.
+        Err(_) if is_offline => Ok(Presence::Unread),
+        read => read,
     }
 }
 

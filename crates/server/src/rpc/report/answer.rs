@@ -39,17 +39,20 @@ pub(super) fn encode(
         }
         None => Answer::for_finding(verification.finding),
     };
+    // The check of an evacuated device can fail while its lost hub is not marked offline. With `retry_after`, each
+    // caller would repeat its report until its deadline, for a device that is probably asleep.
     if answer.finding == ReportFinding::NotVerified && is_late_evacuee(snapshot, mapping, now) {
         answer = Answer::undecided(Some(DriftClass::Pending), answer.problem);
     }
     let is_pending = answer.drift == Some(DriftClass::Pending);
     let retry_after = match arrival_delay(snapshot, mapping, is_pending, now) {
         _ if answer.ends_operation => Duration::ZERO,
-        // A negative has no time of change, so only this delay shows callers how late the device is.
+        // A negative has no time of change, so only this delay shows callers how late the device is. They stop waiting
+        // once it is long, so the remaining time of the cached finding must not shorten it.
         Some(delay) if is_pending && answer.negative.is_some() => {
             delay.min(Duration::from_millis(NEGATIVE_TTL_MS))
         }
-        // A device can arrive long before the cached finding expires.
+        // A moving device can arrive long before the cached finding expires. A caller that waited so long would miss it.
         Some(delay) => delay.min(verification.retry_after),
         None => verification.retry_after,
     };
@@ -67,7 +70,8 @@ pub(super) fn encode(
     }
 }
 
-/// Returns true for a device that is overdue from a lost hub. Most are asleep, so callers do not wait for their checks.
+/// Returns true if an evacuation from a lost hub switched the mapping over a minute ago, and the device has not
+/// registered at its target. Most such devices are asleep, so callers do not wait for their checks.
 pub(super) fn is_late_evacuee(snapshot: &Snapshot, mapping: &Mapping, now: Timestamp) -> bool {
     let Some(member) = mapping.member else { return false };
     let migration = snapshot.migrations().get(member.migration);
@@ -92,6 +96,7 @@ impl Answer {
             Finding::Negative { kind: kind @ (NoHubReason::Enrolling | NoHubReason::Disabled), drift } => {
                 Self::negative(kind, drift.map(|drift| drift.class))
             }
+            // Clients take any other negative as a final "not found". That needs a conclusion, and this check has none.
             Finding::Negative { .. } => {
                 Self::unverified("the absence of the device is not proven".to_owned())
             }
@@ -102,7 +107,9 @@ impl Answer {
     fn for_absence(conclusion: Conclusion, problem: String, finding: Finding, mapping: &Mapping) -> Self {
         let drift = finding.drift().map(|drift| drift.class);
         let is_at_target = mapping.member.is_some_and(|member| mapping.hub == Some(member.target));
-        // No client takes these answers as final.
+        // Lookups have switched before the device. Clients wait on pending drift, and never end at a move's target
+        // with "not found". A group's member is an orphan there if an evacuation has deleted its record.
+        // Any other finding about an expected device could become final, so it is replaced.
         let is_temporary =
             drift == Some(DriftClass::Pending) || (is_at_target && drift == Some(DriftClass::Orphan));
         match (conclusion, finding) {
@@ -123,10 +130,12 @@ impl Answer {
     }
 
     fn gone(gone: Gone, finding: &Finding, problem: String) -> Self {
+        // Berth can read neither a DPS nor a hub, so only the app's report shows the absence. A negative would claim a
+        // proof, and keep a gateway from searching the hubs itself.
         if !gone.is_proven() {
             return Self::undecided(None, problem);
         }
-        // Clients would wait for a pending device.
+        // The absence is proven, but clients would take pending drift for a device on its way, and keep waiting.
         let drift = finding.drift().map(|drift| drift.class).filter(|class| *class != DriftClass::Pending);
         match finding {
             Finding::Negative { kind, .. } if *kind != NoHubReason::Missing => Self::negative(*kind, drift),
@@ -142,6 +151,8 @@ impl Answer {
         Self { finding: ReportFinding::NotVerified, problem, ..Self::default() }
     }
 
+    /// Ends the operation without a verdict on the device.
+    ///
     /// Gateways of earlier releases search the hubs only if this answer has neither `retry_after` nor `other_hub`.
     fn undecided(drift: Option<DriftClass>, problem: String) -> Self {
         Self { drift, ends_operation: true, ..Self::unverified(problem) }
