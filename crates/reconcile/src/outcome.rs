@@ -62,7 +62,11 @@ pub struct Verification {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Proof {
     None,
-    /// The hub has no such identity.
+    /// This check has found no identity at the mapped hub, or only an unused copy of a retired device.
+    ///
+    /// That is one reading of one hub, and a moving device looks the same. It only starts the search for the device.
+    /// [`Gone::is_proven`](berth_core::reconcile::Gone::is_proven) is about the manual's proof of absence instead: all
+    /// required hubs and scopes lack the device, and Berth has read at least one. Each can hold without the other.
     Absent,
     /// The hub has the identity, but DPS names no hub. The device may use an identity at another hub.
     Registry,
@@ -98,7 +102,10 @@ impl Verification {
         Self::new(Finding::Superseded, 0)
     }
 
-    /// Returns false if a verification for `trigger` would make more of an absence.
+    /// Returns false if a caller with `trigger` needs its own check, and cannot use this cached or shared result.
+    ///
+    /// An app's "not found" needs a conclusion, which a sweep's finding may lack. A sweep or an event must not reuse the
+    /// absence that a report has found. A report retires nothing, so the deleted device would keep its hub.
     pub(crate) fn serves(&self, trigger: VerifyTrigger) -> bool {
         if trigger.follows_hub_miss() {
             return !self.lacks_conclusion();
@@ -106,7 +113,9 @@ impl Verification {
         !trigger.may_retire() || self.finding != Finding::negative(NoHubReason::Missing)
     }
 
-    /// Returns true for an absence that an app must not be told.
+    /// Returns true for an absence without a conclusion, which must not reach an app as "not found".
+    ///
+    /// A device that is registering or disabled needs none, because Azure has shown its state.
     fn lacks_conclusion(&self) -> bool {
         let Finding::Negative { kind, .. } = self.finding else { return false };
         self.conclusion.is_none() && !matches!(kind, NoHubReason::Enrolling | NoHubReason::Disabled)

@@ -97,7 +97,12 @@ impl Drifts {
     }
 
     pub(crate) fn retain(&self, device: &DeviceId, keeps: impl Fn(DriftAspect, &Drift) -> bool) {
-        self.list.lock().retain(device, keeps);
+        self.list.lock().retain(device, |aspect, entry| keeps(aspect, &entry.drift));
+    }
+
+    /// Like [`Self::retain`], but brings the entries up to date first, and passes each whole entry to `keeps`.
+    pub(crate) fn retain_current(&self, device: &DeviceId, keeps: impl Fn(DriftAspect, &DriftEntry) -> bool) {
+        self.current(Some(device)).retain(device, keeps);
     }
 
     /// Removes a device's entries. Returns false if it had none.

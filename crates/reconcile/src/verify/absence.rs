@@ -97,6 +97,11 @@ impl Check {
         self.other_hub = Some(hub.clone());
     }
 
+    /// Counts DPS as having a record, whatever it has shown. An absence then needs a second reading after DPS's lag.
+    fn assume_late_record(&mut self) {
+        self.readings.dps = self.readings.dps.max(DpsReading::Recorded);
+    }
+
     /// Notes that the proof needs no further hub.
     pub(super) fn exempt_other_hubs(&mut self) {
         self.readings.other_hubs = self.readings.other_hubs.max(HubReading::Exempt);
@@ -137,20 +142,10 @@ impl Verifier {
         let topology = query.snapshot.topology();
         check.readings.movement = movement(query, finding, &check.readings);
         self.note_mapped_hub(query, check);
-        // DPS still names the old hub of a device that an operator has carried to another one.
-        if let Some(hub) = self.term.drifts.connected_at(&query.device) {
-            check.add_presence(&hub);
-        }
-        // A report does not wait for the hubs of a scope that is down. But a sweep or an event may have read them.
-        if let Some(entry) = self.term.drifts.recorded(&query.device, DriftAspect::Main)
-            && let Some(hub) = entry.drift.theirs.hub.and_then(|name| topology.resolve_hub(&name))
-            && entry.drift.class == DriftClass::Missing
-            && check.unread_scope_hubs.contains(&hub.no)
-        {
-            check.add_presence(&hub.name);
-        }
-        // For a retirement, the judge has read the linked hubs and their connections. An unconnected copy must not prevent
-        // it, because a standby has one for every device.
+        self.add_listed_presences(query, check);
+        // The other hubs are searched only if DPS has no record. If DPS has failed or the device is expected, the app
+        // waits anyway. For a retirement, the judge has read the linked hubs and their connections. An unconnected copy
+        // must not prevent it, because a standby has one for every device.
         if check.readings.dps != DpsReading::Absent
             || check.readings.movement == Movement::Expected
             || query.trigger.may_retire()
@@ -158,12 +153,14 @@ impl Verifier {
             check.exempt_other_hubs();
             return Ok(());
         }
-        // A script can delete the record and the identity to move a device. DPS then shows the new registration late.
+        // A script can delete the record and the identity to move a device. DPS then shows the new registration late, so
+        // one reading would answer "not found" for a device that works.
         check.needs_second_reading |= query.mapping.status == Status::Assigned
             && query.mapping.evidence.source != EvidenceSource::Operator;
         let mut presences = Presences::new();
         for hub in topology.hubs() {
             let is_needless = match check.identities.get(&hub.no) {
+                // The judge has read this hub. Only an identity or a failure at another hub needs a second look.
                 Some(identity) => *identity == ObservedIdentity::Missing || query.mapping.hub == Some(hub.no),
                 // Apps can poll many unregistered devices, and each twin read costs a hub's daily quota.
                 None => !query.trigger.follows_hub_miss(),
@@ -177,6 +174,27 @@ impl Verifier {
         Ok(())
     }
 
+    /// Counts the device as seen at the hubs at which the drift list has it, without reading them.
+    fn add_listed_presences(&self, query: &DeviceQuery, check: &mut Check) {
+        // DPS still names the old hub of a device that an operator has carried to another one. A sweep has found it
+        // connected there, so it must neither be retired nor get a final "not found".
+        if let Some(hub) = self.term.drifts.connected_at(&query.device) {
+            check.add_presence(&hub);
+        }
+        // The device may have registered through a scope that is down. A report does not wait for that scope's hubs, but
+        // a sweep or an event may have found the identity at one. The app would otherwise get "not found" for that
+        // device.
+        if let Some(entry) = self.term.drifts.recorded(&query.device, DriftAspect::Main)
+            && let Some(hub) =
+                entry.drift.theirs.hub.and_then(|name| query.snapshot.topology().resolve_hub(&name))
+            && entry.drift.class == DriftClass::Missing
+            && check.unread_scope_hubs.contains(&hub.no)
+        {
+            check.add_presence(&hub.name);
+        }
+    }
+
+    /// Turns the judge's reading of the mapped hub into one for [`conclude`].
     fn note_mapped_hub(&self, query: &DeviceQuery, check: &mut Check) {
         let topology = query.snapshot.topology();
         let Some(hub) = query.mapping.hub.and_then(|no| topology.hub(no)) else {
@@ -184,6 +202,8 @@ impl Verifier {
             return;
         };
         match check.identities.get(&hub.no) {
+            // The proof needs no hub that is offline or has no configured credential. Any other unread hub proves
+            // nothing, such as one that refuses its credential.
             Some(ObservedIdentity::Unknown) if self.is_exempt(topology, hub) => {
                 check.readings.mapped_hub = HubReading::Exempt;
             }
@@ -222,7 +242,7 @@ impl Verifier {
             return;
         }
         self.note_miss(&query.device, query.mapping.epoch, check);
-        check.readings.dps = check.readings.dps.max(DpsReading::Recorded);
+        check.assume_late_record();
         verification.retry_after =
             verification.retry_after.min(self.time_until_next_reading(&check.readings));
     }
@@ -247,11 +267,14 @@ impl Verifier {
         let absences = &self.term.absences;
         let now_ms = self.term.clock.now_ms();
         let epoch = mapping.epoch;
-        // DPS remembers the hub behind a failed registration, and a retry removes the identity there.
+        // DPS remembers the hub behind a failed registration, and removes the identity there when the device retries.
+        // While DPS still shows the old failure, one reading would answer "not found" for a device that has just
+        // registered.
         if check.has_failed_registration && mapping.hub.is_some() {
-            check.readings.dps = check.readings.dps.max(DpsReading::Recorded);
+            check.assume_late_record();
         }
-        // The device may be at a lost hub, which no check reads.
+        // An evacuation switches a mapping without its device, which may still be at the lost hub. The search skips
+        // offline hubs, so the device would look deleted. If another hub has it, the answer names that hub instead.
         if !check.readings.is_seen_elsewhere && stranded_by(&self.term.directory.newest(), mapping).is_some()
         {
             check.readings.movement = Movement::Expected;
@@ -261,18 +284,20 @@ impl Verifier {
             verification.finding = Finding::negative(NoHubReason::Enrolling);
             verification.retry_after = Duration::from_millis(ASSIGNING_TTL_MS);
         } else if check.readings.has_failed() {
+            // A failed check is no miss. It must neither count as a first reading nor prolong the cache time of a proof.
             verification.retry_after = check.failure_ttl;
         } else if check.readings.movement != Movement::Expected {
             verification.retry_after = self.note_miss(device, epoch, check);
         }
-        let readings = &mut check.readings;
-        // Only the report shows this absence, and a hub also reports a disabled device as missing.
-        if readings.mapped_hub == HubReading::Exempt && readings.dps == DpsReading::Recorded {
+        // Berth cannot read the hub, so only the report shows this absence, and a hub also reports a disabled device as
+        // missing. An operator can enable it without a trace in DPS, so the answer must not be cached for a minute.
+        if check.readings.mapped_hub == HubReading::Exempt && check.readings.dps == DpsReading::Recorded {
             verification.retry_after = verification.retry_after.min(INCOMPLETE_TTL);
         }
         if check.needs_second_reading {
-            readings.dps = readings.dps.max(DpsReading::Recorded);
+            check.assume_late_record();
         }
+        let readings = &mut check.readings;
         if readings.is_seen_elsewhere {
             absences.forget_proof(device);
         }
@@ -280,6 +305,7 @@ impl Verifier {
 
         let conclusion = conclude(readings, now_ms);
         match conclusion {
+            // Only two successful readings renew the proof. Otherwise failed checks could keep an old one alive.
             Conclusion::Gone(gone) if gone.is_repeated() => absences.put_proof(device, epoch),
             Conclusion::Gone(_) => {}
             _ => {
@@ -326,12 +352,17 @@ fn movement(query: &DeviceQuery, finding: &Finding, readings: &Readings) -> Move
     let is_pending = finding.drift().is_some_and(|drift| drift.class == DriftClass::Pending);
     let has_just_chosen = mapping.evidence.source == EvidenceSource::Operator
         && readings.started_ms < mapping.evidence.at.0 + millis(MOVE_GRACE_PERIOD);
+    // The mapping is ahead of the device if an operator has just assigned it, or a cut-over has switched it. An offline
+    // hub may be a standby that lacks the copy. In each case the hub's "not found" does not show that the device is gone.
     let is_ahead = is_pending && (has_just_chosen || mapping.is_switched() || topology.is_offline(hub));
     let is_expected = is_ahead || snapshot.migrations().is_unreachable(mapping);
+    // The app then waits for the device to register. An evacuation of a lost hub deletes the records, so without this
+    // rule a device that has yet to follow would look deleted.
     if is_expected && readings.dps == DpsReading::Absent {
         return Movement::Expected;
     }
-    // A pointed group can move a member before its wave.
+    // DPS deletes a member's old identity before it shows the new hub, so that absence is temporary. This includes a
+    // member whose wave has not started, because the operator may have pointed its group at the target already.
     let is_unsettled = mapping.member.is_some_and(|member| !member.is_settled);
     if is_unsettled || MoveState::pending(snapshot.migrations(), mapping).is_some() {
         return Movement::BetweenHubs;

@@ -34,7 +34,8 @@ impl Verifier {
                 None => !query.trigger.trusts_dps(),
             })
             .await?;
-        // The device must not be retired while it may be using a copy.
+        // Without a record, only a connection shows that the device uses a copy. If that hub has not answered, the check
+        // fails. Otherwise it could retire a device that works.
         if presences.iter().any(|(hub, presence)| *presence == Presence::Unread && has_copy(hub)) {
             return Err(QueryError::temporary(
                 "a hub has the identity, but has not shown whether it is connected",
@@ -63,7 +64,7 @@ impl Verifier {
         }))
     }
 
-    /// Reads the wanted ones among the mapped hub and the linked hubs.
+    /// Reads the wanted ones among the mapped hub and the linked hubs. All other hubs count as lacking the device.
     pub(super) async fn read_presences(
         &self,
         query: &DeviceQuery,
@@ -84,16 +85,21 @@ fn is_unrecorded(registration: &ObservedRegistration) -> bool {
     matches!(registration, ObservedRegistration::Unassigned | ObservedRegistration::NotEnrolled)
 }
 
+/// Returns true if only a connection can show which identity the device uses.
+///
+/// A standby has a copy of every identity, and a lost hub returns with leftovers. If DPS has no record, the registries
+/// cannot distinguish those from the device.
 fn needs_connections(query: &DeviceQuery, case: &JudgeInput<'_>, verdict: &Verdict) -> bool {
     let mapping = &query.mapping;
     let Some(identity) = mapping.hub.and_then(|hub| case.identities.get(&hub)) else { return false };
+    // A copy keeps the keys of a revoked device. A connection there must not end the revocation.
     let is_revoked = mapping.status == Status::Disabled || *identity == ObservedIdentity::Disabled;
     let is_located = match verdict {
         Verdict::Write(_) | Verdict::Moved(_) => true,
         Verdict::Drift(drift) => drift.theirs.hub.is_some(),
         _ => false,
     };
-    // A cut-over already counts its member as being elsewhere.
+    // A cut-over already counts its member as unreachable, so a connection at its source shows nothing new.
     let is_counted = query.snapshot.migrations().is_unreachable(mapping);
     is_unrecorded(case.registration) && !is_revoked && !is_located && !is_counted
 }

@@ -38,12 +38,15 @@ impl Verifier {
         Box::pin(async move {
             self.term.cache.expire_assigning(device, epoch, || self.may_read_early(device, epoch));
             let verification = self.verify_for(VerifyTrigger::Report, device, epoch, VERIFY_WAIT_MAX).await;
+            // Apps keep calling deleted devices, and those checks get little budget. If one fails, a recent proof still
+            // answers "not found". Otherwise each call would wait until its deadline.
             if matches!(verification.finding, Finding::NotVerified { .. })
                 && let Some(proof) = self.standing_proof(device, epoch)
             {
                 return Verification { retry_after: verification.retry_after, ..proof };
             }
-            // A check that a hub's budget has refused may have read a record that lags.
+            // The app may give up on a report that finds no budget, so the backlog checks the device later. That includes
+            // a refusal by the hub's budget, because the record that DPS has shown may lag behind a move.
             let lacks_budget = matches!(&verification.finding, Finding::NotVerified { cause, .. } if cause.is_budget_spent());
             if lacks_budget || verification.exhausted_scope().is_some() {
                 self.keep_report(device, epoch);
@@ -52,7 +55,9 @@ impl Verifier {
         })
     }
 
-    /// Returns true if the budget has room to read the device before its finding expires.
+    /// Returns true if the budget has room to read the device again before its cached "assigning" expires.
+    ///
+    /// A registration often ends sooner than that finding, which would delay the calls to each device of a handover.
     fn may_read_early(&self, device: &DeviceId, epoch: Epoch) -> bool {
         let Ok(query) = self.ids.device_query(VerifyTrigger::Report, device, epoch) else { return false };
         if self.is_in_flight(&query) {
@@ -63,7 +68,8 @@ impl Verifier {
         if !azure.dps_gate(scope).is_nearly_spent() {
             return true;
         }
-        // Even a small move has just spent the spare budget when its devices register.
+        // Even a small move has just spent the spare budget when its devices register, so no early read would happen.
+        // These reads therefore get a small allowance from the reserve for reports.
         let allowance = Gate::new(azure, scope.name.as_str(), self.term.quotas.early_read_bucket(scope));
         let priority = priority_of(query.trigger, &query.snapshot, Some(&query.mapping));
         azure.check_registration_budget(scope, priority).is_ok() && allowance.reserve().is_ok()
@@ -126,6 +132,8 @@ impl Verifier {
         epoch: Epoch,
         has_dps: bool,
     ) -> QueryResult<Subject> {
+        // A device with a fixed host name, or one that was imported without a scope, has no registration to read. The app
+        // still needs an answer to its report, so the check starts at the hubs.
         if !has_dps && trigger.follows_hub_miss() {
             let mapping = self.term.mapping(device)?.filter(|mapping| mapping.epoch == epoch);
             return mapping.map(Subject::WithoutDps).ok_or_else(QueryError::superseded);
@@ -142,7 +150,8 @@ impl Verifier {
         mapping: &Mapping,
     ) -> Priority {
         let snapshot = self.term.directory.newest();
-        // Repeated calls to deleted devices must leave budget for the devices that have moved.
+        // A report retires no device, so apps can keep calling a deleted one. Its checks use the share of read-through.
+        // Otherwise they would spend the budget for reports, and calls to devices that have moved would fail.
         let is_deleted =
             || self.standing_proof(device, mapping.epoch).is_some() || self.should_yield(device, mapping);
         if trigger.follows_hub_miss() && is_deleted() {
@@ -178,13 +187,17 @@ impl Verifier {
         let epoch = query.mapping.epoch;
         let priority = self.dps_priority(query.trigger, device, &query.mapping);
         let registration = self.read_own_scope(query, priority, check).await?;
-        // This reading has given the device's guessed registration ID to its real owner. Later checks ask only the hubs.
+        // Registration IDs ignore case, so a device that was imported in another spelling can hold the ID of the real
+        // one. The read above then gives the ID to its owner. The record is not this device's, so the check asks only the
+        // hubs.
         if query.trigger.is_full_check()
             && let Some(mapping) = self.term.mapping(device)?.filter(|mapping| mapping.epoch == epoch)
             && self.ids.known_registration(query.scope.no, device, Some(&mapping)).is_none()
         {
             return self.compare_with_hubs(device, &mapping, check).await;
         }
+        // An app looks up a device that the hook has just placed. At a first registration, DPS creates the identity, so
+        // its record confirms the placement without a read of the registry, whose budget is small.
         if query.trigger.trusts_dps()
             && query.is_at_mapped_hub(&registration)
             && self.term.repeats.lock().is_first_registration(device, epoch)
@@ -206,6 +219,8 @@ impl Verifier {
         let epoch = query.mapping.epoch;
         self.read_twins_for_proof(query, &registration, check).await?;
         let judged = self.judge_with(query, &registration, &mut check.identities).await;
+        // An app repeats its report while it waits for the registry's small budget. The kept record saves a read of DPS
+        // for each repeat; see `reuse_kept_registration`.
         let (verdict, proof) = judged.inspect_err(|error| {
             if error.cause.is_budget_spent() && may_keep(query, &registration) {
                 self.term.absences.keep_registration(device, epoch, &registration);
@@ -217,6 +232,9 @@ impl Verifier {
             && query.mapping.is_retired()
             && matches!(verdict, Verdict::Negative { .. });
         let is_missed = is_missed(query, &verdict, &check.identities);
+        // A device that its hub lacks may have registered through another DPS instance. The check must ask those scopes
+        // before it takes the hub away, keeps the device retired, or answers "not found". A report needs that even if
+        // Berth cannot read the hub, because the app has seen the absence.
         let may_be_in_other_scope = proof == Proof::Absent
             || matches!(verdict, Verdict::Absent(_))
             || stays_retired
@@ -230,8 +248,9 @@ impl Verifier {
         if !self.is_at_epoch(device, epoch) || !self.term.is_current() {
             return Err(QueryError::superseded());
         }
+        // The advice for a duplicate is to delete it, which is safe only while DPS and the registry both show the device
+        // at its mapped hub. Otherwise the device may depend on that identity. A poll reads too little to decide that.
         if proof != Proof::Full && query.trigger.is_full_check() {
-            // The device may now depend on an identity that was listed as a duplicate.
             self.term.drifts.retain(device, |aspect, drift| !is_second_identity(aspect, drift));
         }
         if matches!(proof, Proof::Registry | Proof::Full) {
@@ -244,7 +263,8 @@ impl Verifier {
             Verdict::QueryIdentity(_) => {
                 return Err(QueryError::temporary("the hub's response is inconclusive"));
             }
-            // The report stands for a hub that is exempt.
+            // DPS names the mapped hub, but Berth cannot read it, because it has no credential or is offline. The hub has
+            // answered "not found" to the app, so that report counts as its reading.
             Verdict::Confirmed if is_missed => (Finding::negative(NoHubReason::Missing), NEGATIVE_TTL_MS),
             Verdict::Confirmed => (Finding::Confirmed, CONFIRMED_TTL_MS),
             Verdict::Drift(drift) => (Finding::Drift(drift), DRIFT_TTL_MS),
@@ -255,11 +275,14 @@ impl Verifier {
             self.complete_readings(query, &verification.finding, check).await?;
             verification = self.conclude_absence(device, &query.mapping, check, verification);
         } else if matches!(verification.finding, Finding::Negative { kind: NoHubReason::Missing, .. }) {
+            // No app waits, but the judge needs the time of the first miss to retire an instructed member.
             self.note_miss(device, epoch, check);
         } else if proof == Proof::Absent && registration.is_absent() {
             self.await_late_record(query, check, &mut verification);
         }
         let verification = self.record_finding(query, epoch, verification);
+        // The registration names another device ID, which the judge lists as a duplicate. The operator needs that ID to
+        // remove the wrong mapping.
         if let ObservedRegistration::Assigned { device: named, .. } = &registration
             && named != device
         {
@@ -268,36 +291,48 @@ impl Verifier {
         Ok(Verification { proof, ..verification })
     }
 
-    /// Reads the device's registration. A check that has been waiting for its hub's registry asks that first, to spare DPS.
+    /// Reads the device's registration, unless a kept one still serves.
     async fn read_own_scope(
         &self,
         query: &DeviceQuery,
         priority: Priority,
         check: &mut Check,
     ) -> QueryResult<ObservedRegistration> {
-        let DeviceQuery { device, mapping, snapshot, .. } = query;
-        let absences = &self.term.absences;
-        if let Some(kept) = absences.kept_registration(device, mapping.epoch)
-            && may_keep(query, &kept)
-            && let Some(hub) = mapping.hub.and_then(|no| snapshot.topology().hub(no))
-        {
-            let identity = self.read_reported_hub(hub, device, mapping).await?;
-            check.identities.insert(hub.no, identity);
-            absences.forget_registration(device);
-            // Only a new reading of DPS can prove an absence.
-            if identity.status().is_some() {
-                return Ok(kept);
-            }
+        if let Some(kept) = self.reuse_kept_registration(query, check).await? {
+            return Ok(kept);
         }
+        let DeviceQuery { device, mapping, .. } = query;
         let (_, registration) =
             self.ids.read_registration(&query.scope, device, Some(&query.registration), priority).await?;
-        absences.note_registration(device, mapping.epoch, &registration);
+        self.term.absences.note_registration(device, mapping.epoch, &registration);
         self.term.note_record(device, mapping.epoch, &registration);
         check.add_registration(&registration);
         Ok(registration)
     }
 
-    /// Handles a device that its mapped hub lacks. Returns `None` if the verdict of its own scope stands.
+    /// Returns the record of an earlier check that found the registry's budget spent, if the hub has the identity.
+    ///
+    /// The registry comes first, so a report that is refused again costs no read of DPS. If the hub lacks the identity,
+    /// the device may have moved since, and only a new reading of DPS can prove an absence.
+    async fn reuse_kept_registration(
+        &self,
+        query: &DeviceQuery,
+        check: &mut Check,
+    ) -> QueryResult<Option<ObservedRegistration>> {
+        let DeviceQuery { device, mapping, snapshot, .. } = query;
+        if let Some(kept) = self.term.absences.kept_registration(device, mapping.epoch)
+            && may_keep(query, &kept)
+            && let Some(hub) = mapping.hub.and_then(|no| snapshot.topology().hub(no))
+        {
+            let identity = self.read_reported_hub(hub, device, mapping).await?;
+            check.identities.insert(hub.no, identity);
+            self.term.absences.forget_registration(device);
+            return Ok(identity.status().is_some().then_some(kept));
+        }
+        Ok(None)
+    }
+
+    /// Asks the other scopes about a device that its mapped hub lacks. Returns `None` if its own scope's verdict applies.
     async fn explain_absence(
         &self,
         query: &DeviceQuery,
@@ -306,9 +341,12 @@ impl Verifier {
         check: &mut Check,
     ) -> QueryResult<Option<Verification>> {
         let DeviceQuery { device, mapping, snapshot, .. } = query;
+        // The record of a retired device outlasts a move, so another hub in it does not show where the device is.
         let has_moved = registration
             .assigned_hub(snapshot.topology(), device)
             .is_some_and(|hub| mapping.hub != Some(hub) && !mapping.is_retired());
+        // No search is needed if the device's own scope explains the absence: it names another hub, or is assigning the
+        // device. A member whose lookups have switched is absent until it registers, and its migration keeps checking it.
         if has_moved || *registration == ObservedRegistration::Assigning || is_in_transit(snapshot, mapping) {
             return Ok(None);
         }
@@ -329,6 +367,7 @@ impl Verifier {
                 let (absence, ttl_ms) = match theirs.status {
                     None | Some(Status::Assigned) => (None, CONFIRMED_TTL_MS),
                     Some(Status::Enrolling) => (Some(NoHubReason::Enrolling), ASSIGNING_TTL_MS),
+                    // A device that has just lost its identity may be registering again, so this is cached briefly.
                     Some(Status::Unassigned) => (Some(NoHubReason::Unassigned), ASSIGNING_TTL_MS),
                     Some(Status::Disabled) => (Some(NoHubReason::Disabled), NEGATIVE_TTL_MS),
                     Some(Status::Failed) => (Some(NoHubReason::Failed), NEGATIVE_TTL_MS),
@@ -398,12 +437,16 @@ impl Verifier {
         if let Some(drift) = verification.finding.drift() {
             self.term.drifts.record(device, DriftAspect::Main, drift, Some(query.scope.no));
         } else if verification.finding != Finding::negative(NoHubReason::Missing) {
+            // A report's finding of an absence carries no drift. It must not clear the entry that a sweep has listed.
             self.term.drifts.clear(device, DriftAspect::Main);
         }
         self.cache_finding(device, epoch, verification)
     }
 
-    /// Caches a verification. A negative one is kept briefly at first.
+    /// Caches a verification.
+    ///
+    /// An app may call just before its device registers or is enabled. A negative finding is therefore kept briefly at
+    /// first, and longer while apps keep asking. A finding with a conclusion has its time from `conclude_absence`.
     pub(super) fn cache_finding(
         &self,
         device: &DeviceId,
@@ -443,7 +486,10 @@ impl Verifier {
     }
 }
 
-/// Returns true if a report can wait for the registry without reading DPS again. A member can move at any moment.
+/// Returns true if a report can wait for the registry without reading DPS again.
+///
+/// The record must name the mapped hub or none, so that only that hub's registry is left to read. A member can move at
+/// any moment, so its record would soon be outdated.
 fn may_keep(query: &DeviceQuery, registration: &ObservedRegistration) -> bool {
     query.trigger.follows_hub_miss()
         && query.mapping.member.is_none()
@@ -458,7 +504,9 @@ fn is_missed(query: &DeviceQuery, verdict: &Verdict, identities: &Identities) ->
         return false;
     }
     match verdict {
+        // The judge has confirmed the mapping from DPS alone. Only a report has the hub's "not found" against that.
         Verdict::Confirmed => query.trigger.follows_hub_miss(),
+        // While DPS assigns the device, the app waits anyway, and needs no proof of an absence.
         Verdict::Negative { kind, .. } => *kind != NoHubReason::Enrolling,
         Verdict::Drift(drift) => drift.theirs.hub.is_none(),
         Verdict::QueryIdentity(_) | Verdict::Write(_) | Verdict::Absent(_) | Verdict::Moved(_) => false,

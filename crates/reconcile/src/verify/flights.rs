@@ -24,6 +24,27 @@ pub struct FlightResult {
     verification: Verification,
 }
 
+impl FlightResult {
+    /// Returns true if a caller with `trigger` would learn no more from a query of its own.
+    fn serves(&self, trigger: VerifyTrigger) -> bool {
+        match trigger {
+            VerifyTrigger::Poll => true,
+            // The identity may be disabled at the hub that DPS names. Only the check of a revocation always reads that
+            // hub.
+            VerifyTrigger::Revocation => self.trigger.reads_assigned_hub(),
+            // While another scope and its hub are both down, a sweep only lists an absent device as `MISSING`. An event
+            // or an operator would retire it, so they need their own check.
+            VerifyTrigger::Reconcile if self.trigger.is_unattended() => {
+                self.verification.finding.drift().is_none_or(|drift| drift.class != DriftClass::Missing)
+            }
+            // The shared check could retire the device too, so its finding of an absence needs no further check.
+            _ if trigger.may_retire() && self.trigger.may_retire() => true,
+            // A migration's poll has not read the hubs, so it cannot show a deleted or disabled identity.
+            _ => self.trigger.is_full_check() && self.verification.serves(trigger),
+        }
+    }
+}
+
 impl DeviceQuery {
     pub(super) fn flight_key(&self) -> FlightKey {
         (self.scope.no, self.registration.to_lowercase())
@@ -62,7 +83,7 @@ impl Verifier {
         run: impl FnOnce(Self) -> F,
     ) -> Verification {
         let kind = if !trigger.is_full_check() { FlightKind::Move } else { FlightKind::Call };
-        // Migrations limit their own concurrency.
+        // Migrations limit their own concurrency, so their polls take none of the permits of waiting API calls.
         let permit = (kind == FlightKind::Call).then(|| self.term.waiting.try_acquire()).transpose();
         let Ok(_permit) = permit else { return QueryError::overloaded().into() };
         let mut receiver = match self.flights.join(key, kind) {
@@ -90,20 +111,9 @@ impl Verifier {
         let Ok(Some(result)) = result.as_deref() else {
             return QueryError::temporary("the query was aborted").into();
         };
-        let serves_trigger = match trigger {
-            VerifyTrigger::Poll => true,
-            // Only the check of a revocation always queries the hub that DPS names.
-            VerifyTrigger::Revocation => result.trigger.reads_assigned_hub(),
-            // Beside a silent region, a sweep only lists a device that an event retires.
-            VerifyTrigger::Reconcile if result.trigger.is_unattended() => {
-                result.verification.finding.drift().is_none_or(|drift| drift.class != DriftClass::Missing)
-            }
-            _ if trigger.may_retire() && result.trigger.may_retire() => true,
-            // A migration poll queries no hub.
-            _ => result.trigger.is_full_check() && result.verification.serves(trigger),
-        };
-        let is_sufficient =
-            serves_trigger || matches!(result.verification.finding, Finding::Changed | Finding::Superseded);
+        // After a change of the mapping, every caller reads the directory again, whatever it has asked for.
+        let is_sufficient = result.serves(trigger)
+            || matches!(result.verification.finding, Finding::Changed | Finding::Superseded);
         if is_sufficient && (&result.device, result.epoch) == (device, epoch) {
             return result.verification.clone();
         }
@@ -111,6 +121,9 @@ impl Verifier {
     }
 
     /// Reads an enrollment while no other query for its registration is in flight.
+    ///
+    /// A flight publishes only a verification, so the record returns through its own channel. The channel stays empty if
+    /// the read fails, or if this call has joined another query. The flight's result then supplies the error.
     pub async fn read_enrollment_exclusively(
         &self,
         query: &DeviceQuery,
@@ -122,6 +135,8 @@ impl Verifier {
         let id = query.registration.clone();
         let run = |verifier: Self| async move {
             let record = verifier.ids.find_enrollment(&scope, &device, &id, Priority::Immediate).await?;
+            // DPS can still return the version that this leader has overwritten. A rollback would then find the
+            // enrollment at the source, restore nothing, and leave it pointing at the target.
             if record
                 .as_ref()
                 .and_then(EnrollmentRecord::etag)

@@ -32,6 +32,8 @@ impl Verifier {
             proof: Proof::Absent,
             ..Verification::new(Finding::Negative { kind: NoHubReason::Missing, drift }, NEGATIVE_TTL_MS)
         };
+        // The device may have registered through a scope that is down. A retirement would outrank that older registration
+        // for good, so the device is listed as `MISSING` until the scope answers.
         if let Some(theirs) = self.find_in_unread_scopes(query, registration, check).await {
             self.note_miss(device, mapping.epoch, check);
             let drift = Drift { class: DriftClass::Missing, ours: directory_side(snapshot, mapping), theirs };
@@ -47,7 +49,8 @@ impl Verifier {
                     return self.repair(query, assign).await;
                 }
             }
-            // A sweep or an event must not take a failed reading for a result.
+            // A sweep or an event would take the finding as final, although a failed reading has left the device
+            // unchecked. The error makes them count or repeat the check. An app gets the conclusion instead, and waits.
             Some((_, problem)) if may_retire && check.readings.has_failed() => {
                 return Err(QueryError::temporary(problem));
             }
@@ -55,6 +58,8 @@ impl Verifier {
         }
         // Apps get this finding, with its shorter cache time. Their next reading may show the move sooner.
         let verification = self.record_finding(query, mapping.epoch, verification);
+        // No second reading is awaited if it could not retire the device: a report never does, this check came after
+        // DPS's lag already, or another hub has the device.
         if !may_retire || check.readings.outlasts_lag() || check.readings.is_seen_elsewhere {
             return Ok(verification);
         }
@@ -100,7 +105,8 @@ impl Verifier {
         let absences = &self.term.absences;
         let epoch = query.mapping.epoch;
         if query.trigger.follows_hub_miss() {
-            // Twin reads count against a hub's daily messages, so an app that polls a deleted device must not keep causing them.
+            // Twin reads count against a hub's daily messages, so an app that polls a deleted device must not keep
+            // causing them. A report uses them only soon after the first miss, and only until the absence is proven.
             let is_recent = (1..NEGATIVE_TTL_MS).contains(&absences.absent_ms(&query.device, epoch, None));
             return is_recent && absences.proven_ms(&query.device, epoch).is_none();
         }

@@ -17,7 +17,10 @@ const HUB_WAIT_MAX: Duration = Duration::from_secs(2);
 pub(super) type Presences = BTreeMap<HubNo, Presence>;
 
 impl Verifier {
-    /// Returns true if a proof of absence needs no reading of this hub. A standby is offline, and has a copy of every identity.
+    /// Returns true if a proof of absence needs no reading of this hub.
+    ///
+    /// An offline hub is lost, or is a standby with a copy of every identity. Hub credentials are optional. If the proof
+    /// needed such a hub, no app would get a final answer for a deleted device.
     pub(super) fn is_exempt(&self, topology: &Topology, hub: &Hub) -> bool {
         topology.is_offline(hub) || !self.term.azure.has_credential(hub)
     }
@@ -38,7 +41,8 @@ impl Verifier {
             presences.insert(hub.no, *result.as_ref().unwrap_or(&Presence::Unread));
             match result.map_err(|error| unread_hub(hub, error)) {
                 Ok(_) => check.readings.other_hubs = check.readings.other_hubs.max(HubReading::Absent),
-                // A failed read must not end the entry.
+                // The drift list has the device at this hub. A check that went on without the hub would clear that entry,
+                // although the device may still be there.
                 Err(error) if self.is_listed_at(hub, device) => return Err(error),
                 Err(error) => check.add_failed_hub(error),
             }
@@ -48,6 +52,8 @@ impl Verifier {
 
     async fn search_hub(&self, hub: &Hub, device: &DeviceId) -> QueryResult<Presence> {
         let azure = &self.term.azure;
+        // A hub that is listed as having the device must answer. Any other hub is asked for the twin, which spares its
+        // registry's budget, and only briefly, so that one silent hub does not hold up every check.
         if self.is_listed_at(hub, device) {
             return azure.presence(hub, device, Priority::Spare).await;
         }
@@ -65,7 +71,10 @@ impl Verifier {
 }
 
 impl Check {
-    /// Notes the identities at other hubs than the mapped one. A retired device's copy counts only if it is connected.
+    /// Notes the identities at other hubs than the mapped one.
+    ///
+    /// A retired device's copy counts only if it is connected. A leftover would otherwise keep apps waiting for a device
+    /// that was decommissioned.
     pub(super) fn add_presences(&mut self, topology: &Topology, mapping: &Mapping, presences: &Presences) {
         for (no, presence) in presences {
             let counts = if mapping.is_retired() {
@@ -85,7 +94,8 @@ impl Check {
 
 /// Adds the next step to the failure of a hub that keeps an absence unproven.
 pub(super) fn unread_hub(hub: &Hub, error: QueryError) -> QueryError {
-    // A hub that refuses the search is not lost.
+    // A hub that refuses the credential or throttles Berth is not lost. Marking it offline would hide its devices from
+    // searches, so only an unavailable hub gets that advice.
     let advice =
         if error.cause == FailureCause::Unavailable { " (if it is lost, mark it offline)" } else { "" };
     let problem = format!("cannot search hub `{}`{advice}: {}", hub.name, error.problem);

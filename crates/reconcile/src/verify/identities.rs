@@ -4,7 +4,7 @@ use berth_core::migration::MoveKind;
 use berth_core::reconcile::{
     DriftClass, Identities, JudgeInput, ObservedIdentity, ObservedRegistration, Verdict, judge,
 };
-use berth_core::{Hub, HubNo, Mapping, Scope, Status, Timestamp, Topology};
+use berth_core::{Hub, HubNo, Mapping, RepairRule, Scope, Status, Timestamp, Topology};
 
 use super::Verifier;
 use super::hub_search::unread_hub;
@@ -13,7 +13,7 @@ use crate::azure::gate::Priority;
 use crate::ids::DeviceQuery;
 use crate::node::directory::{feature_level, is_awaited_at, may_be_at_offline_source, move_kind};
 use crate::outcome::{Proof, QueryError, QueryResult};
-use crate::term::drift::list::DriftAspect;
+use crate::term::drift::list::{DriftAspect, DriftEntry};
 
 impl Verifier {
     /// Judges a registration, and queries the hubs that the verdict depends on.
@@ -37,23 +37,14 @@ impl Verifier {
         if let Some(hub) = assigned_hub {
             self.follow_marker(query, hub);
         }
-        // Any read that shows the device at its mapped hub ends a drift that says otherwise, even if the hub then fails.
+        // A record that names the mapped hub ends any drift that has the device elsewhere. That precedes the read of the
+        // hub, so that a hub that fails does not keep the outdated entry listed.
         if assigned_hub.is_some() && assigned_hub == query.mapping.hub {
-            let entries = self.term.drifts.of_device(&query.device);
-            self.term.drifts.retain(&query.device, |aspect, drift| {
-                if entries.iter().any(|(listed, entry)| *listed == aspect && entry.is_connected) {
-                    return true;
-                }
-                let is_refuted = drift.is_elsewhere() || drift.class == DriftClass::Pending;
-                let is_about_its_hub = aspect == DriftAspect::Main
-                    || (matches!(aspect, DriftAspect::StrayIdentity(_)) && !query.mapping.is_retired());
-                !is_about_its_hub || !is_refuted
-            });
+            self.term.drifts.retain_current(&query.device, |aspect, entry| !is_refuted(query, aspect, entry));
         }
-        // A restored directory is too old to enforce.
-        let hold = query.snapshot.meta().azure_hold;
-        let adopting =
-            hold.map(|_| Scope { repair: berth_core::RepairRule::Adopt, ..Scope::clone(&query.scope) });
+        let adopting = adopting_scope_after_restore(query);
+        // A straggler can register at a hub of its migration after that has ended. Lookups must follow it there, even if
+        // its scope enforces the directory's hub.
         let other_hub = assigned_hub.filter(|hub| query.mapping.hub != Some(*hub));
         let is_late =
             other_hub.is_some_and(|hub| is_awaited_at(&query.snapshot, &query.device, &query.mapping, hub));
@@ -81,23 +72,26 @@ impl Verifier {
         if let Some(verdict) =
             self.judge_by_connection(query, JudgeInput { identities, ..case }, &verdict).await?
         {
-            // An identity at the mapped hub proves nothing about a device that is connected elsewhere.
+            // The verdict follows a connection, so the identity at the mapped hub may be an unused copy. It must not
+            // count as evidence that the device is there.
             return Ok((verdict, if proof == Proof::Absent { proof } else { Proof::None }));
         }
-        if proof == Proof::Registry && registration.is_absent() && query.mapping.is_retired_elsewhere() {
-            // An unused copy does not delay the answer that the device is gone.
+        if is_retired_copy(query, registration, proof) {
             identities.extend(query.mapping.hub.map(|hub| (hub, ObservedIdentity::Missing)));
             return Ok((verdict, Proof::Absent));
         }
         Ok((verdict, proof))
     }
 
-    /// Notes that a member may have taken the marker to `hub`. The searches cover only the hubs of its migration.
+    /// Notes that a member may have arrived disabled at `hub`, so that the leader enables it there.
+    ///
+    /// The disconnect nudge disables an identity with a marker in its status reason, and DPS carries that to the device's
+    /// next hub. The leader searches only the migration's hubs for markers, so the device would stay disabled elsewhere.
     fn follow_marker(&self, query: &DeviceQuery, hub: HubNo) {
         let Some(member) = query.mapping.member else { return };
         let Some(migration) = query.snapshot.migrations().get(member.migration) else { return };
-        let is_third_hub = hub != member.source && hub != member.target;
-        if is_third_hub && migration.may_have_disabled(Timestamp(self.term.clock.now_ms())) {
+        let is_outside_migration = hub != member.source && hub != member.target;
+        if is_outside_migration && migration.may_have_disabled(Timestamp(self.term.clock.now_ms())) {
             self.term.azure.markers.add(hub, &query.device);
         }
     }
@@ -117,20 +111,10 @@ impl Verifier {
             };
             let hub = topology.hub(no).ok_or_else(QueryError::superseded)?;
             let mut identity = self.read_identity(topology, hub, &case).await?;
-            // An identity that another scope has created does not locate the device. That scope's record is judged instead.
-            if let Some(mapping) = case.mapping
-                && mapping.hub != Some(no)
-                && case.registration.assigned_hub(topology, case.device) != Some(no)
-                && identity.status().is_some()
-                && self.is_assigned_by_other_scope(case.device, mapping, no).await?
+            if identity.status().is_some()
+                && (self.is_from_other_scope(topology, hub, &case).await?
+                    || self.is_leftover(topology, hub, &case).await?)
             {
-                let has_stayed =
-                    mapping.is_switched() && self.term.azure.is_connected(hub, case.device).await;
-                if !has_stayed {
-                    identity = ObservedIdentity::Missing;
-                }
-            }
-            if identity.status().is_some() && self.is_leftover(topology, hub, &case).await? {
                 identity = ObservedIdentity::Missing;
             }
             if identity.status().is_some() {
@@ -140,14 +124,43 @@ impl Verifier {
         }
     }
 
-    /// Returns true if the device may still be at an offline source, and does not use its identity at a third hub.
+    /// Returns true if another scope has created the identity at `hub`, which neither the mapping nor its own scope
+    /// names.
+    ///
+    /// A test instance of DPS can leave such an identity, and the mapping must not follow it. The check judges that
+    /// scope's record instead.
+    async fn is_from_other_scope(
+        &self,
+        topology: &Topology,
+        hub: &Hub,
+        case: &JudgeInput<'_>,
+    ) -> QueryResult<bool> {
+        let Some(mapping) = case.mapping else { return Ok(false) };
+        let is_assigned = case.registration.assigned_hub(topology, case.device) == Some(hub.no);
+        let is_named = mapping.hub == Some(hub.no) || is_assigned;
+        if is_named || !self.is_assigned_by_other_scope(case.device, mapping, hub.no).await? {
+            return Ok(false);
+        }
+        // After a cut-over, the device can still be connected to its source, which an old test record also names. That
+        // identity counts. Otherwise the drift list would offer to adopt the test's scope.
+        let has_stayed = mapping.is_switched() && self.term.azure.is_connected(hub, case.device).await;
+        Ok(!has_stayed)
+    }
+
+    /// Returns true if the device may still be at an offline source, and does not use its identity at `hub`.
+    ///
+    /// The judge skips offline hubs, so an unused identity at another hub looks like the only one. The mapping would
+    /// follow it, and apps would write to its twin. The connection comes from the registry, and a failed read fails the
+    /// check.
     async fn is_leftover(&self, topology: &Topology, hub: &Hub, case: &JudgeInput<'_>) -> QueryResult<bool> {
         let Some(mapping) = case.mapping else { return Ok(false) };
         // If the enrollment is disabled, the operator must learn of any identity that still admits the device.
         let may_register =
             matches!(case.registration, ObservedRegistration::Unassigned | ObservedRegistration::NotEnrolled);
-        let is_third_hub = mapping.hub != Some(hub.no) && !topology.is_offline(hub);
-        if !may_register || !is_third_hub || !may_be_at_offline_source(&self.term.directory.newest(), mapping)
+        let is_other_online_hub = mapping.hub != Some(hub.no) && !topology.is_offline(hub);
+        if !may_register
+            || !is_other_online_hub
+            || !may_be_at_offline_source(&self.term.directory.newest(), mapping)
         {
             return Ok(false);
         }
@@ -181,26 +194,61 @@ impl Verifier {
             Ok(identity) => return Ok(identity),
             Err(error) => error,
         };
-        let lacks_access = error.cause.is_closed_hub();
-        let can_continue = if is_mapped && is_assigned {
-            // Hub credentials are optional. Without one, only DPS can confirm that the registration has completed.
-            lacks_access && case.mapping.is_some_and(|mapping| mapping.status.awaits_registration())
-        } else {
-            // A lookup can return what DPS says.
-            let is_lookup = case.trigger.trusts_dps();
-            // The record of a retired device can name a hub that was given up after a move.
-            let is_former_hub =
-                is_assigned && case.mapping.is_some_and(Mapping::is_retired) && error.is_from_azure;
-            lacks_access || topology.is_offline(hub) || is_lookup || is_former_hub
-        };
-        if can_continue {
+        if may_count_as_unknown(topology, hub, case, &error) {
             return Ok(ObservedIdentity::Unknown);
         }
+        // Apps wait for as long as another hub may have the device. The error names that hub for the operator.
         if is_report && !is_mapped && error.is_from_azure {
             return Err(unread_hub(hub, error));
         }
         Err(error)
     }
+}
+
+/// Returns true if the judge may continue with an unknown identity, although the read of `hub` has failed.
+fn may_count_as_unknown(topology: &Topology, hub: &Hub, case: &JudgeInput<'_>, error: &QueryError) -> bool {
+    let is_mapped = case.mapping.is_some_and(|mapping| mapping.hub == Some(hub.no));
+    let is_assigned = case.registration.assigned_hub(topology, case.device) == Some(hub.no);
+    let lacks_access = error.cause.is_closed_hub();
+    if is_mapped && is_assigned {
+        // Hub credentials are optional. Without one, only DPS can confirm that a registration has completed, and the
+        // device would otherwise never become `ASSIGNED`. For any other device, the failed read fails the check.
+        return lacks_access && case.mapping.is_some_and(|mapping| mapping.status.awaits_registration());
+    }
+    // The record of a retired device outlasts a move, so it can name a hub that the operator has since given up.
+    let is_former_hub = is_assigned && case.mapping.is_some_and(Mapping::is_retired) && error.is_from_azure;
+    // A hub that is closed to Berth, offline or given up would fail every check. A lookup can return what DPS says.
+    lacks_access || topology.is_offline(hub) || case.trigger.trusts_dps() || is_former_hub
+}
+
+/// Returns the scope with the repair rule `adopt` during the hold on Azure writes that follows a restore.
+///
+/// Devices may have moved since the backup. Enforcing the restored mappings would send them back.
+fn adopting_scope_after_restore(query: &DeviceQuery) -> Option<Scope> {
+    query
+        .snapshot
+        .meta()
+        .azure_hold
+        .map(|_| Scope { repair: RepairRule::Adopt, ..Scope::clone(&query.scope) })
+}
+
+/// Returns true if a record that names the mapped hub refutes the drift entry.
+fn is_refuted(query: &DeviceQuery, aspect: DriftAspect, entry: &DriftEntry) -> bool {
+    let doubts_hub = entry.drift.is_elsewhere() || entry.drift.class == DriftClass::Pending;
+    // A retired device's record outlasts its identity, so the device may still use the identity at another hub.
+    let is_about_its_hub = aspect == DriftAspect::Main
+        || (matches!(aspect, DriftAspect::StrayIdentity(_)) && !query.mapping.is_retired());
+    // DPS keeps naming the old hub of a device that was carried to another one by hand. Its connected identity must stay
+    // listed, or the operator would delete it as unused.
+    doubts_hub && is_about_its_hub && !entry.is_connected
+}
+
+/// Returns true if the mapped hub has the identity of a retired device, but only a move has chosen that hub.
+///
+/// A standby has a copy of every identity, even of a decommissioned device. Without a record or a connection, that copy
+/// counts as missing. Otherwise it would delay the answer to apps that the device is gone.
+fn is_retired_copy(query: &DeviceQuery, registration: &ObservedRegistration, proof: Proof) -> bool {
+    proof == Proof::Registry && registration.is_absent() && query.mapping.is_retired_elsewhere()
 }
 
 fn proof(topology: &Topology, case: &JudgeInput<'_>) -> Proof {

@@ -7,7 +7,10 @@ use berth_store::machine::Snapshot;
 use crate::azure::gate::Priority;
 use crate::node::budget::{ReportRank, Reporter};
 
-/// A report about a member that counts as unreachable tells nothing new, so it must not delay that member's move.
+/// Returns whether a report goes before migrations and sweeps.
+///
+/// In an outage, apps report the very devices that an evacuation has yet to move. Such reports show nothing new, and
+/// would spend the budget that the evacuation needs. A report about an unreachable member therefore goes last.
 pub fn report_rank(snapshot: &Snapshot, mapping: &Mapping) -> ReportRank {
     if snapshot.migrations().is_unreachable(mapping) {
         return ReportRank::Last;
@@ -15,6 +18,9 @@ pub fn report_rank(snapshot: &Snapshot, mapping: &Mapping) -> ReportRank {
     ReportRank::First(reporter_of(snapshot, Some(mapping)))
 }
 
+/// Returns the stamp whose allowance pays for a check, so that one stamp's reports cannot spend another's budget.
+///
+/// A fleet with one stamp needs no reserve for others.
 pub(super) fn reporter_of(snapshot: &Snapshot, mapping: Option<&Mapping>) -> Reporter {
     let topology = snapshot.topology();
     if topology.stamps().nth(1).is_none() {

@@ -112,6 +112,7 @@ impl Verifier {
         let azure = &self.term.azure;
         let gate = azure.dps_gate(scope);
         let priority = self.dps_priority(trigger, device, mapping);
+        // A sweep's repeat uses the sweep's share: only spare budget, and little of it beside an evacuation.
         if priority == Priority::Immediate {
             return gate.time_until_spare(1) == Ok(None)
                 && gate.yield_to(MigrationSpec::is_evacuation).is_ok();
@@ -151,6 +152,8 @@ impl Verifier {
     /// Queues the repeat of a check that could not decide, or cancels the one that this check has made needless.
     pub(super) fn schedule_repeat(&self, device: &DeviceId, check: &Check, verification: &Verification) {
         let readings = &check.readings;
+        // A migration repeats its own polls. A check with a failed reading has decided nothing, so it must not cancel a
+        // queued repeat.
         if !check.trigger.is_full_check() || verification.failed_read().is_some() {
             return;
         }
@@ -159,7 +162,9 @@ impl Verifier {
             return self.queue_repeat(device, check.trigger, Some(lag_left));
         }
         let Ok(Some(mapping)) = self.term.mapping(device) else { return };
-        // A sweep meets the same absent devices every day. It repeats a check only to retire one.
+        // DPS deletes a moving device's old identity before it shows the new hub. A single report or event within that
+        // lag would leave the old hub in the mapping. A sweep meets the same absent devices daily, and repeats only to
+        // retire one.
         let may_have_just_moved = check.trigger.may_follow_change()
             && mapping.status == Status::Assigned
             && readings.dps == DpsReading::Recorded

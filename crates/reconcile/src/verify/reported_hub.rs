@@ -13,7 +13,9 @@ use crate::node::budget::{ReportRank, Reporter};
 use crate::outcome::QueryResult;
 
 impl Verifier {
-    /// Reads the registry. The identity is unknown only if the hub is exempt.
+    /// Reads the registry. The identity is unknown if the hub has no credential, or is offline and fails.
+    ///
+    /// The app's report then counts as the hub's reading.
     pub(super) async fn read_reported_hub(
         &self,
         hub: &Hub,
@@ -26,23 +28,31 @@ impl Verifier {
         let snapshot = self.term.directory.newest();
         let is_repeat = mapping.member.is_none() && self.term.absences.has_registry_miss(device, hub.no);
         let is_proven = self.standing_proof(device, mapping.epoch).is_some();
+        // Apps keep calling deleted devices, and an S1 unit allows about one read a second. A device that the registry
+        // has just lacked, or that is proven gone, therefore gets only leftover budget. A member can arrive at any
+        // moment.
         let rank = if is_repeat || is_proven { ReportRank::Last } else { report_rank(&snapshot, mapping) };
         match self.read_registry(hub, device, rank).await {
             Err(error) if is_repeat && error.cause.is_budget_spent() => {
-                // A hub can show a new identity late, so the earlier miss must not prove the absence alone.
-                if !is_proven
-                    && let Ok(Some(_)) = self.term.azure.twin(hub, device, Priority::Immediate).await
-                {
-                    self.term.absences.forget(device);
-                    return Err(error);
-                }
-                Ok(ObservedIdentity::Missing)
+                self.reuse_miss(hub, device, is_proven).await.ok_or(error)
             }
             Err(error) if error.is_from_azure && snapshot.topology().is_offline(hub) => {
                 Ok(ObservedIdentity::Unknown)
             }
             result => result,
         }
+    }
+
+    /// Lets a recent miss stand in for a read of the registry whose budget is spent. Returns `None` if a twin refutes it.
+    ///
+    /// A hub can show a new identity late. Unless the absence is proven already, the earlier miss must not count as both
+    /// readings, or a device that has just arrived would get a final "not found".
+    async fn reuse_miss(&self, hub: &Hub, device: &DeviceId, is_proven: bool) -> Option<ObservedIdentity> {
+        if !is_proven && let Ok(Some(_)) = self.term.azure.twin(hub, device, Priority::Immediate).await {
+            self.term.absences.forget(device);
+            return None;
+        }
+        Some(ObservedIdentity::Missing)
     }
 
     /// Reads a device without DPS, and adds the result to `check`. A failure of the hub does not end that check.
@@ -54,8 +64,11 @@ impl Verifier {
         check: &mut Check,
     ) -> QueryResult<Presence> {
         let azure = &self.term.azure;
-        // The report stands for the hub, unless a read below succeeds or fails.
+        // The app's report counts as the hub's reading, unless a read below succeeds or fails.
         check.readings.mapped_hub = HubReading::Exempt;
+        // A burst of reports would fail on the registry's small budget, so the twin answers if it can. But only the
+        // registry can justify a change of hub, so it is read for a member, and for a device whose record some scope has
+        // shown.
         let may_move =
             mapping.member.is_some() || self.term.absences.kept_registration(device, mapping.epoch).is_some();
         if !may_move && let Ok(twin) = azure.twin(hub, device, Priority::Immediate).await {

@@ -126,8 +126,8 @@ impl DriftList {
     }
 
     /// Removes the device's entries that `keeps` rejects.
-    pub fn retain(&mut self, device: &DeviceId, keeps: impl Fn(DriftAspect, &Drift) -> bool) {
-        let rejected = self.for_device(device).filter(|(aspect, entry)| !keeps(*aspect, &entry.drift));
+    pub fn retain(&mut self, device: &DeviceId, keeps: impl Fn(DriftAspect, &DriftEntry) -> bool) {
+        let rejected = self.for_device(device).filter(|(aspect, entry)| !keeps(*aspect, entry));
         for aspect in Vec::from_iter(rejected.map(|(aspect, _)| aspect)) {
             self.remove(device, aspect);
         }
