@@ -17,6 +17,10 @@ impl Drift {
     }
 
     /// Returns true if only an import may have given the device its scope, because DPS does not know it.
+    ///
+    /// An operator can import a device with a fixed host name into a scope by mistake. `--adopt` then removes the
+    /// scope, so that moves follow the device's connection. The device must not have moved since, and must be in no
+    /// migration.
     pub fn doubts_scope(&self, mapping: &Mapping) -> bool {
         let is_imported = mapping.origin == Origin::Imported && mapping.status == Status::Assigned;
         self.class == DriftClass::Orphan && is_imported && mapping.scope.is_some() && mapping.member.is_none()
@@ -50,7 +54,7 @@ pub fn adopt(device: &DeviceId, mapping: &Mapping, drift: &Drift) -> Option<Assi
         return None;
     }
     let hub = drift.theirs.hub.clone();
-    // The hub that DPS names says nothing about a revocation.
+    // DPS's record names a hub even if the identity there is disabled. Adopting that hub must not end a revocation.
     let stays_disabled = hub.is_some() && mapping.status == Status::Disabled;
     let status = if stays_disabled { Status::Disabled } else { drift.theirs.status? };
     Some(Assign {

@@ -5,7 +5,7 @@
 use super::DPS_LAG_MS;
 use crate::Assign;
 
-/// For this long, a repeated proof stands in for a check that fails.
+/// For this long, a repeated proof replaces a check that fails.
 pub const PROOF_KEPT_MS: u64 = 10 * 60_000;
 
 /// The result of asking a hub that has not shown the device. The greatest one stands for several hubs.
@@ -53,7 +53,7 @@ pub enum Movement {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Readings {
     pub dps: DpsReading,
-    /// If this hub is exempt, the app's report stands for it.
+    /// If this hub is exempt, the app's report counts as its reading.
     pub mapped_hub: HubReading,
     pub other_hubs: HubReading,
     pub is_seen_elsewhere: bool,
@@ -142,17 +142,24 @@ pub fn conclude(readings: &Readings, now_ms: u64) -> Conclusion {
         return Conclusion::Elsewhere { is_complete: !readings.has_failed() };
     }
     if readings.has_failed() {
+        // Apps keep calling a deleted device, and its further checks can meet an outage or a spent budget. A recent
+        // proof keeps the answer final, so that each call does not wait for its deadline. A member may have moved since
+        // its proof.
         let has_proof = readings.proven_ms.is_some_and(|proven_ms| now_ms < proven_ms + PROOF_KEPT_MS);
         if has_proof && readings.movement == Movement::None {
             return Conclusion::Gone(Gone { is_proven: true, is_repeated: false });
         }
         return Conclusion::Unread;
     }
+    // DPS deletes a member's old identity before it shows the new hub, so even complete readings can miss the device.
     if readings.movement == Movement::BetweenHubs {
         return Conclusion::Registering;
     }
+    // DPS shows a move up to 5 s after the old hub has lost the device. Until then, its old record looks like a
+    // deletion.
     if readings.dps == DpsReading::Recorded && !readings.outlasts_lag() {
-        // Only the app's calls can show a return to an exempt hub, and apps keep calling a device that registers.
+        // Berth cannot read this hub, so only the app's own call can show that the device is back. After `TooEarly`, an
+        // app repeats only its report. After `Registering`, it calls the hub again.
         if readings.mapped_hub == HubReading::Exempt {
             return Conclusion::Registering;
         }

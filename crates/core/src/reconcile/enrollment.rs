@@ -27,15 +27,19 @@ pub fn judge_enrollment(
     let mut policy = policy;
     let without_rule;
     if mapping.is_retired() {
+        // A move skips a retired device's disabled enrollment, which then names the old hub. It admits no registration.
         if *registration == ObservedRegistration::Disabled {
             return EnrollmentVerdict::Agrees;
         }
-        // The device is not at the mapped hub, so no rule keeps it there.
+        // A move changes a retired device's hub without the device, so the reprovisioning policy *never* does not keep
+        // it at the mapped hub. Trusting that policy would hide an enrollment that the move could not redirect.
         without_rule = EnrollmentPolicy { keeps_hub: false, ..policy.clone() };
         policy = &without_rule;
     }
     let Some(other) = policy.hub_instead_of(&hub.name) else { return EnrollmentVerdict::Agrees };
     match registration {
+        // DPS has the device at a hub that the enrollment allows, so it may have moved already. A retired device keeps
+        // its old record, which shows no move. Its enrollment is drift unless it has registered since.
         ObservedRegistration::Assigned { hub, .. }
             if policy.hub_instead_of(hub).is_none()
                 && (!mapping.is_retired() || registration.follows(mapping)) =>
@@ -50,6 +54,8 @@ pub fn judge_enrollment(
 }
 
 /// Returns drift if the policy of a group keeps a retired device at another hub than a move has stored for it.
+///
+/// Under the reprovisioning policy *never*, DPS sends a device that returns to the hub in its old record.
 pub fn judge_retired_in_group(
     topology: &Topology,
     mapping: &Mapping,
@@ -80,6 +86,9 @@ pub fn judge_member_enrollment(
 }
 
 /// Returns drift if DPS will still send a removed member to the target of its migration.
+///
+/// The operator has removed the device after Berth had redirected its enrollment, and no rollback restores that. If the
+/// device is already at the target, its next registration changes nothing.
 pub fn judge_removed_member(
     target: &HubName,
     policy: &EnrollmentPolicy,
@@ -97,9 +106,13 @@ pub fn event_after_restore(
 ) -> Option<MemberEvent> {
     let member = mapping.member?;
     let target = &topology.hub(member.target)?.name;
+    // The lost cluster has redirected the enrollment after the backup. Without the event, a rollback would not restore
+    // it.
     if !member.is_instructed && policy.names_only(target) {
         return Some(MemberEvent::Instructed);
     }
+    // The enrollment has left the target since, as in a later rollback. The migration must not complete without reading
+    // it.
     (member.is_settled && policy.hub_instead_of(target).is_some()).then_some(MemberEvent::Unsettled)
 }
 

@@ -28,8 +28,9 @@ pub fn judge(topology: &Topology, input: &JudgeInput<'_>) -> Verdict {
 
 /// Returns the repair that a row of a group's page justifies without a second read. The row has the registration `id`.
 ///
-/// A page can lag longer than a single read. A row that is not newer than the mapping could therefore undo a later reading,
-/// and send twin writes to a leftover.
+/// A page can lag longer than a single read. A row that is not newer than the mapping could therefore undo a later
+/// reading, and send twin writes to a leftover identity. A member, or a device with another status, needs a check of
+/// its own.
 pub fn judge_group_row(topology: &Topology, input: &JudgeInput<'_>, id: &RegistrationId) -> Option<Assign> {
     let mapping = input.mapping?;
     let device = KnownDevice { topology, input, mapping };
@@ -68,6 +69,8 @@ impl KnownDevice<'_> {
         if device != self.input.device {
             return drift(DriftClass::Duplicate);
         }
+        // DPS keeps a record after the identity is deleted, and a move changes a retired device's hub without the
+        // device. The old record must neither revive the device nor pull its mapping back to the hub that it names.
         if self.mapping.is_retired() && !self.has_returned_to(self.topology.hub_named(hub))? {
             return Ok(self.stay_retired());
         }
@@ -85,7 +88,10 @@ impl KnownDevice<'_> {
         self.judge_other_hub(dps_hub, self.dps_takes_precedence(updated))
     }
 
-    /// Returns true if a retired device is at the hub that DPS names. The record outlasts the identity, and any move.
+    /// Returns true if a retired device is at the hub that DPS names.
+    ///
+    /// The identity there decides. If that hub is unreadable, not in the topology, or offline and not the mapped one,
+    /// only a registration after the retirement shows a return.
     fn has_returned_to(&self, hub: Option<&Hub>) -> Result<bool, Unread> {
         let identity = match hub {
             Some(hub) if self.mapping.hub == Some(hub.no) || !self.topology.is_offline(hub) => {
@@ -95,8 +101,8 @@ impl KnownDevice<'_> {
         };
         Ok(match identity {
             ObservedIdentity::Unknown => {
-                self.input.registration.follows(self.mapping)
-                    || self.input.feature_level < levels::CUT_OVER_EVIDENCE
+                // Below this level, the mapping's evidence lacks the time of the retirement.
+                self.input.registration.follows(self.mapping) || self.input.feature_level < levels::RETIREMENT
             }
             identity => identity != ObservedIdentity::Missing,
         })
@@ -132,18 +138,22 @@ impl KnownDevice<'_> {
             Some(_) => return Ok(self.judge_identity(identity)),
             None => {}
         }
+        // A device keeps working after a failed registration or a deleted record. If it has registered, it may still be
+        // at a mapped hub that Berth cannot read. It may also be at one of several other hubs that have its identity.
         let may_work = if identity == ObservedIdentity::Unknown {
             !self.mapping.status.awaits_registration()
         } else {
             match self.input.locate(self.topology)? {
-                // The caller looks for a connection at the hubs that have a copy.
+                // An identity elsewhere may be a standby's copy or a leftover, which must not take a deleted device.
+                // The caller checks whether the device is connected there.
                 _ if !self.follows_identity() => false,
                 Location::At(hub) => return self.judge_only_hub(hub),
                 Location::Ambiguous => true,
                 Location::NotFound => false,
             }
         };
-        // A failed registration has a status of its own.
+        // A device that may still work is not retired. Nor is one whose registration has failed: it becomes `FAILED`
+        // below.
         let has_failed = matches!(self.input.registration, ObservedRegistration::Failed { .. });
         if !may_work
             && !has_failed
@@ -153,15 +163,21 @@ impl KnownDevice<'_> {
         }
         Ok(match self.input.registration {
             ObservedRegistration::NotEnrolled => self.negative(Some(DriftClass::Orphan), None),
-            // This drift has no status, so it cannot be adopted.
+            // This drift has no status. Otherwise `--adopt` would store `UNASSIGNED` or `FAILED` for a device that
+            // works.
             _ if may_work => self.negative(Some(DriftClass::Pending), None),
+            // The enrollment is disabled and the identity is gone, but the device was not retired, as at an offline hub.
+            // The identity decides the status of a device with a hub, so this is `MISSING` drift and not `DISABLED`.
             ObservedRegistration::Disabled
                 if self.mapping.hub.is_some() && identity == ObservedIdentity::Missing =>
             {
                 self.judge_identity(identity)
             }
             ObservedRegistration::Disabled => self.judge_without_hub(Status::Disabled, None),
-            // An unconfirmed device may still have its identity at an offline source.
+            // `FAILED` gives apps a final answer, so the failure must be newer than the mapping. A straggler of a
+            // cut-over may still work at its offline source, which no check reads, so its failure is only `PENDING`
+            // drift. A failure that is already stored is no drift; otherwise the entry would return after each
+            // `--adopt`.
             ObservedRegistration::Failed { updated, .. }
                 if self.mapping.status == Status::Failed
                     || (self.is_newer(*updated) && !self.mapping.is_unconfirmed()) =>
@@ -171,7 +187,8 @@ impl KnownDevice<'_> {
             ObservedRegistration::Failed { .. } => {
                 self.drift(DriftClass::Pending, None, Some(Status::Failed))
             }
-            // An offline hub may be a standby that lacks the copy.
+            // An operator marks a hub offline if it is down or is a standby. A standby may lack the device's copy, so a
+            // missing identity there does not show a deletion. The last arm would retire the device.
             _ if self.mapping.status == Status::Assigned && self.is_hub_offline() => {
                 self.negative(Some(DriftClass::Pending), None)
             }
@@ -185,34 +202,39 @@ impl KnownDevice<'_> {
             return Ok(None);
         }
         let is_missing = identity == ObservedIdentity::Missing;
+        // The device stays retired while its hub lacks it. If the hub cannot be read, only a registration after the
+        // retirement revives it, because DPS keeps the old record of a deleted identity.
         if self.mapping.is_retired() && (is_missing || !self.input.registration.follows(self.mapping)) {
             return Ok(Some(self.stay_retired()));
         }
-        if !is_missing
-            || self.mapping.status != Status::Assigned
-            || self.is_hub_offline()
-            || self.is_expected()
-        {
+        if !is_missing || !self.is_absence_meaningful() {
             return Ok(None);
         }
         if !self.input.trigger.may_retire() {
-            // Apps wait for an absent member. The leader checks a listed one until it is back or retired.
+            // A member's absence counts as temporary, so each call to a deleted member would wait for its deadline
+            // until the daily sweep. `MISSING` drift makes the leader check the member until it is back or retired.
             if self.mapping.member.is_some() && self.input.absent_ms >= LISTED_ABSENCE_MS {
                 return Ok(Some(self.judge_identity(identity)));
             }
-            // No later report says that the device is back, so an entry in the drift list would outlast the absence.
+            // The app may have called in the middle of a registration. No later report says that the device is back, so
+            // an entry in the drift list would outlast the absence.
             return Ok(Some(Verdict::Negative {
                 kind: NoHubReason::Missing,
                 ttl_ms: NEGATIVE_TTL_MS,
                 drift: None,
             }));
         }
+        // An instructed member can register at any moment, and DPS deletes its old identity before it shows the new
+        // hub. No move or rollback waits for a retired member, so it is only listed as `MISSING` for the first five
+        // minutes.
         if self.mapping.member.is_some_and(|member| member.is_instructed)
             && self.input.absent_ms < MEMBER_ABSENCE_MS
         {
             return Ok(Some(self.judge_identity(identity)));
         }
-        // A member can reach its other hub before DPS shows that.
+        // A member can reach its other hub before DPS shows that, so an identity there prevents the retirement. An
+        // identity that may be an unused copy does not, or a deleted member with a copy at a standby would never be
+        // retired.
         if let Some((member, hub)) = self.mapping.member.zip(self.mapping.hub)
             && self.follows_identity()
             && self.input.identity(member.reserved_at(hub))?.status().is_some()
@@ -222,14 +244,24 @@ impl KnownDevice<'_> {
         Ok(Some(self.take_hub(Status::Unassigned)))
     }
 
+    /// Returns true if a missing identity at the mapped hub suggests that someone has deleted the device.
+    ///
+    /// A disabled device must keep its revocation, and one that has not registered has no identity to lose. An offline hub
+    /// may be a standby that lacks the copy. An expected device gets its identity only when it registers.
+    fn is_absence_meaningful(&self) -> bool {
+        self.mapping.status == Status::Assigned && !self.is_hub_offline() && !self.is_expected()
+    }
+
     /// Returns true if an operator or a cut-over has chosen the hub, and nothing shows that the device has been there since.
     fn is_expected(&self) -> bool {
         if self.mapping.evidence.source != EvidenceSource::Operator {
             return false;
         }
         match self.mapping.member {
+            // A cut-over switches the mapping first, so the target lacks the device until the member has settled.
             Some(member) if self.input.move_kind == Some(MoveKind::CutOver) => !member.is_settled,
-            // A nudged device registers within the margin for clock skew.
+            // A nudged device registers within seconds of its switch. With the margin for clock skew, that registration
+            // would not count, and the device could never be retired.
             _ if self.mapping.origin == Origin::Migrated => !self.input.registration.follows(self.mapping),
             _ => !self.is_newer(self.input.registration.updated()),
         }
@@ -247,15 +279,20 @@ impl KnownDevice<'_> {
     }
 
     /// Returns the event to record if the device is a member, and Azure has it at `hub`.
+    ///
+    /// Outside a cut-over, the mapping follows the device to its target, and in a rollback also to its source. A
+    /// handover maps a retired member to the target without the device, so that member can reappear at its source too.
     fn arrival_event(&self, hub: HubNo) -> Option<MemberEvent> {
         let member = self.mapping.member?;
         let move_kind = self.input.move_kind?;
         match move_kind {
-            // A retired member has reappeared. It keeps its place as a live one.
+            // A retired member has reappeared, perhaps after a repair. It becomes an ordinary member that the migration
+            // waits for. Only the cut-over changes its hub.
             MoveKind::CutOver if member.is_retired => {
                 (hub == member.source || hub == member.target).then_some(MemberEvent::Online)
             }
-            // A rollback waits only for instructed members.
+            // A pointed group can send a member to the target before Berth has instructed it. A rollback waits only for
+            // instructed members, so it would end with this device still at the target.
             MoveKind::CutOver => {
                 (hub == member.target && !member.is_instructed).then_some(MemberEvent::Instructed)
             }
@@ -275,9 +312,12 @@ impl KnownDevice<'_> {
         }
     }
 
-    /// Only its migration moves a member between its two hubs, unless the device leaves its target after it has settled.
+    /// Returns true if DPS names one of a moving member's two hubs. Only its migration moves the mapping between them.
     fn is_on_its_way(&self, hub: HubNo) -> Result<bool, Unread> {
         let Some(member) = self.moving_member() else { return Ok(false) };
+        // A settled member can register at its source again, and DPS then deletes its identity at the target. Lookups
+        // must follow it. Unless the target shows that deletion, DPS may only be showing the record from before the
+        // move.
         if hub == member.source && member.is_settled {
             return Ok(self.input.identity(member.target)? != ObservedIdentity::Missing);
         }
@@ -286,10 +326,12 @@ impl KnownDevice<'_> {
 
     /// Returns the device's status at a hub other than the mapped one.
     fn status_at(&self, hub: HubNo) -> Result<Status, Unread> {
+        // Only an enabled identity ends a revocation. DPS's record alone would make a revoked device `ASSIGNED` again.
         if self.mapping.status == Status::Disabled {
             return Ok(self.input.identity(hub)?.status().unwrap_or(Status::Disabled));
         }
-        // Registry calls are scarce, so the identity is read only if it is likely to matter.
+        // A registry allows few reads, so a device that has moved counts as enabled. The exceptions are a check for a
+        // revocation, as after a sweep has listed a disabled identity, and an identity that this check has read anyway.
         if self.input.trigger.reads_assigned_hub() || self.input.identities.contains_key(&hub) {
             return Ok(self.input.identity(hub)?.status().unwrap_or(Status::Assigned));
         }
@@ -300,11 +342,16 @@ impl KnownDevice<'_> {
     fn judge_other_hub(&self, hub: &Hub, takes_precedence: bool) -> Judgement {
         let status = self.status_at(hub.no)?;
         let is_on_its_way = self.is_on_its_way(hub.no)?;
+        // A straggler has registered at a hub of its ended migration. The operator has asked for that move, so lookups
+        // follow it even if the scope enforces, and whatever the age of the record.
         let is_late = self.input.move_kind == Some(MoveKind::Late);
         // A device without a hub has no mapping to protect or to enforce.
         let has_hub = self.mapping.hub.is_some();
         let is_enforced = has_hub && !is_late && self.input.scope.repair == RepairRule::Enforce;
         let may_be_stale = has_hub && !is_late && !takes_precedence;
+        // DPS names the old hub until the device registers again, so adopting it would undo a move or an assignment. A
+        // newer record is not adopted either if the scope enforces, or if it names an offline hub that does not show
+        // the device.
         let class = if is_on_its_way || may_be_stale {
             DriftClass::Pending
         } else if is_enforced || !self.input.may_be_at(self.topology, hub)? {
@@ -312,7 +359,8 @@ impl KnownDevice<'_> {
         } else {
             return Ok(self.write(Some(&hub.name), status, EvidenceSource::Dps));
         };
-        // The mapping keeps its hub, but a revocation and its end are still stored.
+        // An operator can disable or enable the identity at the hub where the device still is, as during a cut-over.
+        // The mapping keeps its hub but takes that status. Otherwise lookups would keep serving a revoked device.
         let was_disabled = self.mapping.status == Status::Disabled;
         let is_disabled = status == Status::Disabled;
         if has_hub && was_disabled != is_disabled {
@@ -335,16 +383,20 @@ impl KnownDevice<'_> {
             },
             (ObservedIdentity::Disabled, _) if current == Status::Disabled => disabled,
             (ObservedIdentity::Disabled, _) => self.change_status(Status::Disabled, evidence),
+            // The hub has the identity, or cannot be read while DPS names it. Either shows that the device has
+            // registered.
             _ if current.awaits_registration() => self.change_status(Status::Assigned, evidence),
             (ObservedIdentity::Unknown, _) => Verdict::Confirmed,
-            // The mapping already reflects the disabled enrollment.
+            // A disabled enrollment does not disconnect a device, so it is only drift. Once the mapping is disabled
+            // too, the enabled identity must not reverse that, or the drift would return after each `--adopt`.
             (_, ObservedRegistration::Disabled) if current == Status::Disabled => disabled,
             (_, ObservedRegistration::Disabled) => {
                 self.drift(DriftClass::Disabled, None, Some(Status::Disabled))
             }
             _ if current == Status::Disabled => self.change_status(Status::Assigned, evidence),
             (_, ObservedRegistration::NotEnrolled) => self.drift(DriftClass::Orphan, None, None),
-            // An evacuation has deleted the registration. The identity may be a standby's copy.
+            // An evacuation has switched the mapping and deleted the record. The identity may be a standby's copy, so
+            // it does not confirm that the device has arrived. Only a new registration does.
             (_, ObservedRegistration::Unassigned) if self.mapping.is_switched() => {
                 self.drift(DriftClass::Pending, None, None)
             }
@@ -355,12 +407,15 @@ impl KnownDevice<'_> {
     /// Handles a device that has no usable hub. The mapping keeps its hub and still counts against its capacity.
     fn judge_without_hub(&self, status: Status, updated: Option<Timestamp>) -> Verdict {
         let has_hub = self.mapping.hub.is_some();
-        // Only an enabled identity ends a revocation.
+        // Only an enabled identity ends a revocation. A revoked device that tries to register, or whose record is
+        // deleted, must not exchange `DISABLED` for another status.
         let is_revoked = has_hub && self.mapping.status == Status::Disabled;
         if is_revoked || self.mapping.status == status {
             return self.negative(None, None);
         }
-        // The DPS record may be older than the assignment, so report the status without storing it.
+        // An operator or the hook may have chosen the hub after DPS wrote its record. Storing the record's status would
+        // undo that assignment, so it is only listed as drift. A registration in progress ends by itself, and is not
+        // listed.
         if has_hub && !self.dps_takes_precedence(updated) {
             return match status {
                 Status::Enrolling => self.negative(None, None),
@@ -368,9 +423,14 @@ impl KnownDevice<'_> {
             };
         }
         let would_retire = has_hub && status == Status::Unassigned;
+        // Only `judge_retirement` retires a moving member. Below `levels::LASTING_MEMBERSHIP`, any write would also end
+        // its membership. An app's call or a poll retires no device, because it can come in the middle of a
+        // registration.
         if self.moving_member().is_some() || (would_retire && !self.input.trigger.may_retire()) {
             return self.negative(None, None);
         }
+        // Both writes hide a hub from apps. DPS shows a move up to 5 s after the old hub has lost the device, so they
+        // need a second reading. Otherwise a device that has only moved would lose its hub.
         if would_retire || self.mapping.status == Status::Assigned {
             return self.take_hub(status);
         }
@@ -385,7 +445,7 @@ impl KnownDevice<'_> {
     fn change_status(&self, status: Status, evidence: EvidenceSource) -> Verdict {
         match self.moving_member() {
             Some(_) if status == Status::Assigned => Verdict::Moved(MemberEvent::Online),
-            // An assignment would end the membership.
+            // Below this level, any write ends the membership. Apps learn of the revocation, but it is not stored.
             Some(_) if self.input.feature_level < levels::LASTING_MEMBERSHIP => {
                 Verdict::Negative { kind: NoHubReason::Disabled, ttl_ms: NEGATIVE_TTL_MS, drift: None }
             }
@@ -393,6 +453,11 @@ impl KnownDevice<'_> {
         }
     }
 
+    /// Returns true if the record may override the mapping.
+    ///
+    /// DPS keeps the old record after an assignment or a switch, so a record must usually be newer. A mapping from DPS
+    /// or an import has no such decision to protect. Nor has a member that DPS has shown at its target: it has
+    /// registered again.
     fn dps_takes_precedence(&self, updated: Option<Timestamp>) -> bool {
         let is_copied_from_azure =
             matches!(self.mapping.evidence.source, EvidenceSource::Import | EvidenceSource::Dps);
@@ -466,7 +531,10 @@ fn judge_unknown_device(topology: &Topology, input: &JudgeInput<'_>) -> Judgemen
         }
         // The registration belongs to another device.
         ObservedRegistration::Assigned { .. } => None,
+        // An identity that DPS does not know may belong to a device without DPS. A sweep lists it as `ORPHAN` instead.
         ObservedRegistration::Assigning | ObservedRegistration::NotEnrolled => None,
+        // DPS knows the device but names no hub. The device may still work, as after a failed registration or a deleted
+        // record, so the only hub that has its identity decides.
         ObservedRegistration::Unassigned
         | ObservedRegistration::Disabled
         | ObservedRegistration::Failed { .. } => match input.locate(topology)? {

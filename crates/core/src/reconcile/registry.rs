@@ -24,6 +24,7 @@ impl JudgeInput<'_> {
     pub(super) fn identity(&self, hub: HubNo) -> Result<ObservedIdentity, Unread> {
         match self.identities.get(&hub) {
             Some(identity) => Ok(*identity),
+            // A migration polls each member many times, which would spend the registry's small budget.
             None if !self.trigger.is_full_check() => Ok(ObservedIdentity::Unknown),
             None => Err(Unread(hub)),
         }
@@ -51,7 +52,10 @@ impl JudgeInput<'_> {
         })
     }
 
-    /// Returns false if the hub is offline and does not show the identity. DPS keeps naming a lost hub.
+    /// Returns false if the hub is offline and does not show the identity.
+    ///
+    /// DPS keeps naming a lost hub until the device registers again. Adopting that record would send apps to a dead
+    /// hub.
     pub(super) fn may_be_at(&self, topology: &Topology, hub: &Hub) -> Result<bool, Unread> {
         Ok(!topology.is_offline(hub) || self.identity(hub.no)?.status().is_some())
     }

@@ -43,11 +43,15 @@ impl Rival<'_> {
     fn judge(&self) -> Result<Verdict, Unread> {
         let mapping = self.mapping;
         let is_linked = self.input.scope.linked_hubs.contains(&self.hub.no);
+        // An import can leave a device without a scope. A record that names its mapped hub gives it one, whatever its
+        // age.
         if mapping.scope.is_none() && mapping.hub == Some(self.hub.no) && is_linked {
             return Ok(self.write(mapping.status));
         }
         if !self.is_newest() {
-            // A switched device stays connected to its source, whichever scope had sent it there.
+            // An older record, as from a factory test, counts only if its hub shows the device connected. A switched
+            // device stays connected to its source, whichever scope had sent it there, so that drift would offer the
+            // wrong scope. A connection at the mapped hub contradicts nothing.
             let is_explained = mapping.is_switched() || mapping.hub == Some(self.hub.no);
             return Ok(if self.other.is_connected && !is_explained {
                 self.drift(DriftClass::WrongHub, Status::Assigned)
@@ -55,20 +59,27 @@ impl Rival<'_> {
                 Verdict::Confirmed
             });
         }
-        // An enabled identity at the new hub would end a revocation.
+        // An enabled identity at the new hub would end a revocation, so a disabled device is only listed as drift. So
+        // is one whose hub the scope does not link, or whose scope the cluster's feature level cannot change yet.
         let is_revoked = mapping.status == Status::Disabled;
         let can_store = is_linked
             && !is_revoked
             && (mapping.scope.is_none() || self.input.feature_level >= levels::SCOPE_CHANGES);
+        // The running sweep has added the device from the scope that it listed first, so the newer record wins without
+        // a read. An offline hub must still show the identity, because DPS keeps naming a lost hub.
         if self.other.is_new && can_store && !self.topology.is_offline(self.hub) {
             return Ok(self.write(Status::Assigned));
         }
         let identity = self.input.identity(self.hub.no)?;
+        // A test that was cleaned up leaves a record without an identity. It is no drift.
         if identity == ObservedIdentity::Missing {
             return Ok(Verdict::Confirmed);
         }
-        // The record of a switched device keeps naming its source, which may be lost.
+        // The record of a switched device keeps naming its source, and the target lacks the device until it registers.
+        // If that source is lost and cannot be read, the record would undo the evacuation.
         let is_unproven = mapping.is_switched() && identity == ObservedIdentity::Unknown;
+        // The other scope may be a test instance or another tenant, so it takes only a device that has left its mapped
+        // hub.
         if can_store
             && !is_unproven
             && self.has_left_mapped_hub()?
@@ -96,13 +107,16 @@ impl Rival<'_> {
         let JudgeInput { scope, registration, .. } = self.input;
         let own_scope = self.mapping.scope.and_then(|no| self.topology.scope(no));
         match (self.other.own, own_scope) {
-            // A DPS instance that is created again keeps its host, so both scopes show the same record.
+            // A DPS instance that is created again keeps its host, so both scopes show the same record. The scope that
+            // the operator has added later counts as newer.
             (_, Some(own)) if own.service_host == scope.service_host => scope.no > own.no,
             (ObservedRegistration::Assigning, _) => false,
             (own @ (ObservedRegistration::Assigned { .. } | ObservedRegistration::Failed { .. }), _) => {
                 registration.updated() > own.updated()
             }
-            // An evacuation or an operator has deleted the record, so the mapping's evidence stands in for it.
+            // An evacuation or an operator has deleted the device's own record, so the other one must be newer than the
+            // mapping. Otherwise an old record in a test instance would take the device. A mere guess yields to any
+            // record.
             _ => registration.follows(self.mapping) || self.is_mapping_a_guess(),
         }
     }
@@ -113,8 +127,11 @@ impl Rival<'_> {
         match mapping.evidence.source {
             _ if mapping.hub.is_none() => true,
             EvidenceSource::Operator | EvidenceSource::Hook => false,
+            // The device has no scope, or only the one that the running sweep has listed first.
             _ if mapping.scope.is_none() || self.other.is_new => true,
-            // A sweep's listings also count as an import. They show the hub, but an enrollment can be an unused copy.
+            // An operator's import proves nothing. A sweep's listings also count as an import: they show the hub, but
+            // their enrollment can be an unused copy. A record in another scope that names this hub shows the real
+            // scope.
             EvidenceSource::Import => mapping.origin == Origin::Imported || mapping.hub == Some(self.hub.no),
             EvidenceSource::Dps | EvidenceSource::Gateway => false,
         }
@@ -127,7 +144,9 @@ impl Rival<'_> {
             return Ok(true);
         }
         let scope = self.mapping.scope.and_then(|no| self.topology.scope(no)).unwrap_or(self.input.scope);
-        // A device that is on its way to the mapped hub has no identity there either.
+        // A missing identity does not show that the device has left in two cases. An offline hub may be a standby
+        // without the copy. And while the device's own scope names another hub, it may be on its way, as in a cut-over.
+        // A scope that enforces keeps its device in any case.
         let own_hub = self.other.own.assigned_hub(self.topology, self.input.device);
         let is_on_its_way = own_hub.is_some_and(|hub| hub != mapped.no);
         if scope.repair == RepairRule::Enforce || self.topology.is_offline(mapped) || is_on_its_way {

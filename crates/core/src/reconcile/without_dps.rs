@@ -36,6 +36,8 @@ impl Presence {
 pub fn locate(presences: &BTreeMap<HubNo, Presence>) -> Option<HubNo> {
     let hubs = |wanted| Vec::from_iter(presences.iter().filter(|(_, presence)| **presence == wanted));
     let mut candidates = hubs(Presence::Connected);
+    // A device that sleeps or uses HTTPS shows no connection, so the operator disables its old identity after a move. A
+    // hub that has not answered may have the identity in use, and a sole enabled one elsewhere may be its copy.
     if candidates.is_empty() && hubs(Presence::Unread).is_empty() {
         candidates = hubs(Presence::Enabled);
     }
@@ -54,12 +56,15 @@ pub fn expected_move(
     feature_level: u32,
 ) -> Option<(HubNo, MemberEvent)> {
     let member = mapping.member?;
+    // A revoked device can have an enabled copy at the target. Following it there would end the revocation.
     if mapping.status == Status::Disabled {
         return None;
     }
     let is_handover = migrations.get(member.migration)?.spec.mode == Mode::Handover;
     let is_at_target = mapping.hub == Some(member.target);
     match migrations.move_kind(mapping, feature_level)? {
+        // The operator reconfigures these devices, and can do so before their wave starts. A cut-over switches their
+        // mappings by itself, so only a handover follows them.
         MoveKind::Handover | MoveKind::Staged if is_handover && !is_at_target => {
             Some((member.target, MemberEvent::Arrived))
         }

@@ -6,7 +6,7 @@ use super::KnownDevice;
 use crate::reconcile::{DriftClass, JudgeInput, Verdict};
 use crate::{Hub, MemberEvent, Origin, Status, Topology};
 
-/// Judges the only hub that shows a device connected. Returns `None` if the verdict of [`super::judge`] stands.
+/// Judges the only hub that shows a device connected. Returns `None` if the verdict of [`super::judge`] still applies.
 pub fn judge_connection(topology: &Topology, input: &JudgeInput<'_>, hub: &Hub) -> Option<Verdict> {
     KnownDevice { topology, input, mapping: input.mapping? }.judge_connection(hub)
 }
@@ -15,27 +15,39 @@ impl KnownDevice<'_> {
     /// Returns true if an identity at another hub than the mapped one can locate the device.
     pub(super) fn follows_identity(&self) -> bool {
         let mapping = self.mapping;
+        // A record shows that the device has tried to register, and a mapping without a hub has nothing to lose to a
+        // copy.
         if !self.input.registration.is_absent() || mapping.hub.is_none() {
             return true;
         }
         let has_arrived = mapping.member.is_some_and(|member| member.is_settled);
-        // Azure has never shown the device at the hub of such a mapping.
+        // Azure has never shown the device at the hub that an import or an unconfirmed switch has stored, so a sole
+        // identity elsewhere is better evidence. Any other mapping would follow a deleted device to its leftover or a
+        // standby's copy.
         let is_guess = (mapping.is_switched() && !has_arrived) || mapping.origin == Origin::Imported;
+        // A copy must neither revive a retired device nor end a revocation.
         is_guess && !mapping.is_retired() && mapping.status != Status::Disabled
     }
 
     /// Returns true if the identity at the mapped hub may be a copy from before the device was retired.
+    ///
+    /// An evacuation also maps retired devices to the standby. Their old copies there would revive them all, so only a
+    /// registration or a connection counts.
     pub(super) fn may_have_retired_copy(&self) -> bool {
         self.input.registration.is_absent() && self.mapping.is_retired_elsewhere()
     }
 
     /// Returns true if the identity at the mapped hub may be a copy from before the device was revoked.
+    ///
+    /// The operator has disabled the identity at the source, and a move has then switched the mapping to a standby. The
+    /// copy there is still enabled, and would end the revocation.
     pub(super) fn may_have_revoked_copy(&self) -> bool {
         self.mapping.status == Status::Disabled && self.mapping.is_switched()
     }
 
     fn judge_connection(&self, hub: &Hub) -> Option<Verdict> {
         let mapping = self.mapping;
+        // A connection shows that a retired device does use the copy at its mapped hub.
         if mapping.hub == Some(hub.no) {
             return mapping
                 .is_retired()
@@ -44,6 +56,8 @@ impl KnownDevice<'_> {
         let Some(member) = mapping.member else {
             return Some(self.drift(DriftClass::WrongHub, Some(&hub.name), Some(Status::Assigned)));
         };
+        // A member with a fixed host name moves without a registration, so only its connection shows that it has
+        // reached its destination. Lookups follow it to no other hub.
         Some(match self.arrival_event(hub.no) {
             Some(event @ (MemberEvent::Arrived | MemberEvent::Returned)) if member.is_instructed => {
                 Verdict::Moved(event)
