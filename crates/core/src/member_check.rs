@@ -14,6 +14,9 @@
 //!
 //! A check that leaves Berth nothing to do makes the member [wait](MemberCheck::waits) for its device or an operator.
 //!
+//! A member is *held* if Berth must not redirect it yet: it is revoked, or lookups have not switched and its destination
+//! does not work. The *origin* is the hub that the device leaves, so a rollback swaps origin and destination.
+//!
 //! The caller must run at most one check per member, and finish its actions before it starts the next.
 
 mod group;
@@ -89,11 +92,13 @@ impl MemberCheck {
         let LeaderKnowledge { enrollment, has_hook, hubs, lag_left, is_restored, has_unconfirmed_write } =
             known;
         let cached = enrollment.filter(|(cached, age)| match cached {
-            // Only the enrollment shows whether a disabled member is held.
+            // Another tool may overwrite the enrollment. A disabled member is held as revoked only while its enrollment
+            // is enabled, and the cache does not show that.
             CachedEnrollment::UpToDate | CachedEnrollment::Webhook => {
                 *age < REREAD_INTERVAL && !member.is_disabled
             }
-            // The device may have got its own enrollment. The other half of the interval is left for its next turn.
+            // An operator may give the device its own enrollment, which overrides the group. The member's next check
+            // may come late, so this entry expires after half of the interval.
             CachedEnrollment::Group => *age < REREAD_INTERVAL / 2,
             CachedEnrollment::NoLever(_) => true,
         });
@@ -117,13 +122,15 @@ impl MemberCheck {
         };
         match cached {
             _ if member.is_retired => check.start_retired(),
-            // A poll could not end the rollback yet.
+            // DPS can show a registration seconds late, so a poll right after the restored enrollment could not end the
+            // rollback. An unreachable member is polled anyway, because that poll can lead to its nudge.
             Some(_) if check.confirms_return() && !member.is_unreachable && !lag_left.is_zero() => {
                 check.defer(CONFIRMING, lag_left)
             }
+            // A pause changes no enrollment, but an instructed device can still register at the target.
             None if member.direction == MoveDirection::Paused => check.send(CheckRequest::Poll),
             None => check.send(CheckRequest::ReadEnrollment),
-            // The device may still move without Berth's help.
+            // Berth cannot redirect this device, but an operator or another tool may still move it.
             Some((CachedEnrollment::NoLever(_), _)) => check.send(CheckRequest::Poll),
             Some((CachedEnrollment::Group, _)) => check.send(CheckRequest::ReadGroup),
             Some(_) => check.resume(),
@@ -134,6 +141,8 @@ impl MemberCheck {
 
     /// Continues from an enrollment that an earlier check has cached.
     fn resume(&mut self) {
+        // Berth must not instruct a member that is held, or whose group may choose another hub. The device can still
+        // register at its destination by itself, and the poll lets lookups follow it.
         if self.waits_for_group() || self.guard.hop.is_held() {
             self.send(CheckRequest::Poll);
         } else if self.member.needs_instruction() {
@@ -171,9 +180,13 @@ impl MemberCheck {
             self.emit(CheckAction::MarkRestored);
         }
         match (request, observation) {
+            // DPS may refuse the precautionary write for good, for example because a right is missing. The move then
+            // trusts its read. Throttling and server errors pass, so the move waits for those.
             (_, Failed { failure, .. }) if self.is_rewriting && failure != CheckFailure::Unavailable => {
                 self.abandon_rewrite()
             }
+            // Either DPS has refused the credential and `on_failure` has withdrawn the instruction, or the enrollment
+            // or the mapping has changed since the read. In both cases, a later check starts again.
             (Record(MemberEvent::Uninstructed), _) | (WriteEnrollment, Changed) => self.stays_due = true,
             (_, observation) if self.member.is_retired => {
                 self.observe_retired(topology, request, observation)
@@ -181,7 +194,8 @@ impl MemberCheck {
             (ReadIdentity(hub), Identity(identity)) if hub == self.guard.origin => {
                 self.on_identity(topology, identity)
             }
-            // A failing hub must not delay the devices that flee from it.
+            // A lost hub cannot show whether the device is revoked. Waiting for that read would stop the evacuation, so
+            // only the mapping's status can hold the device.
             (ReadIdentity(hub), Failed { .. }) if self.guard.is_lost(hub) => {
                 self.on_identity(topology, ObservedIdentity::Unknown)
             }
@@ -204,12 +218,15 @@ impl MemberCheck {
                 self.on_return_poll(&result, may_be_stale)
             }
             (Poll, Polled { result, may_be_stale }) => {
+                // The poll may have joined an older DPS call, or DPS is assigning the device right now. In both cases,
+                // the result may miss an arrival, so the member must not start to wait.
                 self.stays_due |= may_be_stale || result == PollResult::NoHub(NoHubReason::Enrolling);
                 self.on_poll(&result);
             }
             (ReadRegistration, Registration { state, hub, .. }) if self.has_return_failed => {
                 self.on_failed_return(topology, &state, hub.as_ref())
             }
+            // The check has read the record to delete it, but the device has reached the target. That saves a poll.
             (ReadRegistration, Registration { is_confirmed: true, .. }) if self.is_forward_at_target() => {
                 self.settle()
             }
@@ -229,8 +246,9 @@ impl MemberCheck {
     }
 
     fn on_enrollment(&mut self, topology: &Topology, observed: Box<ObservedEnrollment>) {
+        // A registration that began before the rollback may still end at the target. Without this wait, the rollback
+        // could count the device as returned just before it leaves.
         if self.member.direction.is_rollback() && observed.registration == ObservedRegistration::Assigning {
-            // The registration in progress may end at the target.
             return self.defer(DEFERRED, RETRY_DELAY);
         }
         self.stays_due |= observed.registration == ObservedRegistration::Assigning;
@@ -240,6 +258,8 @@ impl MemberCheck {
         let redirects = match self.required_change(topology, &observed.policy, &observed.registration) {
             RequiredChange::Write => true,
             RequiredChange::Impossible(_) => false,
+            // Berth can move a device without a write: an instruction starts its nudges, and deleting its record frees
+            // it from a lost hub. Neither must happen to a revoked device.
             RequiredChange::Nothing | RequiredChange::Webhook => {
                 self.member.needs_instruction() || may_delete_record
             }
@@ -255,6 +275,8 @@ impl MemberCheck {
     fn on_identity(&mut self, topology: &Topology, identity: ObservedIdentity) {
         self.guard.hop.origin.identity = identity;
         let is_spared = self.guard.hop.is_held() || self.guard.has_returned(self.guard.origin);
+        // The history warns of a lost twin only if the move will lose it. A held member does not move, and DPS carries
+        // the twin from a lost hub that works again.
         if self.guard.hop.has(RiskKind::TwinNotCarried) && !is_spared {
             self.emit(CheckAction::Remark(TWIN_NOT_CARRIED));
         }
@@ -268,6 +290,7 @@ impl MemberCheck {
         let ObservedEnrollment { policy, registration, verdict, .. } = observed;
         let member = self.member;
         if self.guard.hop.is_held() {
+            // Berth does not redirect a held member. If the device has moved anyway, lookups must still follow it.
             return match verdict {
                 Verdict::Moved(event) => self.send(CheckRequest::Record(*event)),
                 _ => self.explain_risks(),
@@ -275,6 +298,8 @@ impl MemberCheck {
         }
         let (enrollment, obstacle) = match self.required_change(topology, policy, registration) {
             RequiredChange::Write => {
+                // A device that a rollback finds at its source does not register again, so it needs no DPS budget. An
+                // unreachable one may still be at the target.
                 let stays = member.is_back_at_source() && !member.is_unreachable;
                 return self.send(CheckRequest::PrepareWrite { reserves_registration: !stays });
             }
@@ -283,11 +308,14 @@ impl MemberCheck {
             RequiredChange::Nothing => (CachedEnrollment::UpToDate, None),
             RequiredChange::Webhook => (CachedEnrollment::Webhook, None),
         };
+        // A cached entry would hide that the enrollment is disabled. Later checks would then nudge a device that DPS
+        // refuses to register. A cached obstacle is safe, because a poll does not nudge such a member.
         if obstacle.is_some() || !self.is_disabled() {
             self.cache(enrollment);
         }
         // The enrollment includes the registration, which saves a poll. The member must be instructed before it
-        // settles, so that a rollback restores its enrollment.
+        // settles, so that a rollback restores its enrollment. If Berth cannot change the enrollment, there is nothing
+        // to restore, and a device that has reached the target by other means settles too.
         let can_settle = matches!(registration, ObservedRegistration::Assigned { .. })
             && member.is_at_target()
             && !member.direction.is_rollback()
@@ -300,11 +328,14 @@ impl MemberCheck {
             // A disabled enrollment does not show the device's hub.
             _ if self.is_disabled() => self.send(CheckRequest::Poll),
             _ if self.may_delete_registration() && *registration != ObservedRegistration::Unassigned => {
+                // The device has a record, which may name a lost hub. DPS cannot move it until Berth deletes that.
                 self.send(CheckRequest::ReadRegistration);
             }
             // Only a poll repairs the mapping, or explains a failure.
             (Verdict::Write(_), _) => self.send(CheckRequest::Poll),
             _ if matches!(registration, ObservedRegistration::Failed { .. }) => self.send(CheckRequest::Poll),
+            // Lookups name the source again, but DPS does not show the device there. It may still be at the target, so
+            // the restored enrollment alone must not end its rollback.
             _ if member.is_back_at_source() && *verdict != Verdict::Confirmed => {
                 self.send(CheckRequest::Poll)
             }
@@ -324,14 +355,17 @@ impl MemberCheck {
         let [Some(source), Some(target), Some(destination)] = names else {
             return RequiredChange::Impossible(NOT_LINKED);
         };
-        // If the mapping was reset without evidence, only the registration shows the device's hub.
+        // An immediate rollback resets mappings without evidence, so only the registration shows such a device's hub.
         let is_on_source = !member.is_unreachable
             || matches!(registration, ObservedRegistration::Assigned { hub, .. } if hub.same_hub(source));
+        // Berth cannot send a device back if its policy forbids moves, or if DPS does not offer the source to its
+        // webhook. A device that is at its source needs no move, so it must not block the rollback.
         let is_unchangeable = policy.keeps_hub || policy.hides_from_webhook(source);
         if is_unchangeable && member.is_back_at_source() && is_on_source {
             return RequiredChange::Nothing;
         }
-        // An evacuation overrides a third hub, which may be the target of the device's previous migration.
+        // An enrollment that names neither hub is someone else's choice, and an ordinary move does not overwrite it. An
+        // evacuation does: it takes members from other migrations, whose target the enrollment may still name.
         let names_third_hub =
             policy.only_hub().is_some_and(|hub| !hub.same_hub(source) && !hub.same_hub(target));
         if names_third_hub && !member.is_evacuation {
@@ -355,19 +389,25 @@ impl MemberCheck {
         self.show(None);
         self.emit(CheckAction::CountProgress);
         self.enrollment = Some(CachedEnrollment::UpToDate);
+        // If a rollback's lookups name the source, the device may never have left. A poll must first show whether it
+        // needs a nudge.
         if !self.member.is_back_at_source() {
             self.nudge(true);
             if self.is_disabled() {
                 self.block(ENROLLMENT_DISABLED);
             }
         }
-        // The device may have moved between the read and the write, so a rollback needs a poll.
+        // The device may have moved between the read and the write, so a rollback needs a poll. A device whose record
+        // names a lost hub cannot arrive until the next check deletes that record.
         self.stays_due |= self.member.is_back_at_source() || self.may_need_deletion();
         self.emit(CheckAction::Watch);
     }
 
     fn on_poll(&mut self, result: &PollResult) {
         let is_forward_at_target = self.is_forward_at_target();
+        // DPS removes a device from its previous hub, so a registration can fail while that hub is down. If the
+        // operator has evacuated it without `--source-lost`, Berth deletes no record, and the reason suggests that
+        // flag.
         let may_be_lost = is_forward_at_target
             && self.member.is_evacuation
             && !self.guard.hop.deletes_record
@@ -375,15 +415,20 @@ impl MemberCheck {
         let failed = if may_be_lost { SOURCE_MAY_BE_LOST } else { REGISTRATION_FAILED };
         let reason = match result {
             PollResult::Confirmed if is_forward_at_target => return self.settle(),
+            // DPS refuses to register a device whose enrollment is disabled, so a nudge would only cost its connection.
             PollResult::NoHub(NoHubReason::Disabled) => return self.block(ENROLLMENT_DISABLED),
             _ if self.is_disabled() => return self.block(ENROLLMENT_DISABLED),
             PollResult::NoHub(NoHubReason::Unknown) => {
+                // DPS does not know the device, but it may still register through a group, so it gets a nudge. Without
+                // a known enrollment, that nudge is never a disconnect, which could lock the device out.
                 self.block(NOT_ENROLLED);
                 self.enrollment = None;
                 return self.nudge(false);
             }
             _ if result.has_failed() => Some(failed),
             PollResult::NoHub(NoHubReason::Enrolling) => Some(REGISTERING),
+            // `Pending` drift is normal while a device has yet to follow a cut-over. But if its group is not known to
+            // use the hook, the device may never follow. Lookups have switched, so the operator must see that reason.
             PollResult::Drift(drift) if drift.class != DriftClass::Pending => Some(DRIFT),
             _ if is_forward_at_target && self.group == Some(GroupLever::NeedsHook) => {
                 Some(GROUP_WITHOUT_HOOK)
@@ -392,7 +437,8 @@ impl MemberCheck {
         };
         match self.enrollment.clone() {
             Some(CachedEnrollment::NoLever(reason)) => return self.block(reason),
-            // If the group does use the hook, the nudge makes DPS call it.
+            // A leader knows that a webhook is Berth's only after DPS has called it. The member shows as blocked, but
+            // still gets its nudge: if the group does use the hook, the device's registration makes DPS call it.
             _ if self.waits_for_group() && self.group == Some(GroupLever::NeedsHook) => {
                 self.block(GROUP_WITHOUT_HOOK)
             }
@@ -402,6 +448,10 @@ impl MemberCheck {
     }
 
     /// Handles the poll that must show the device at its source, after its enrollment was restored.
+    ///
+    /// A stale poll may predate that write, and miss a last registration at the target. If the member is not
+    /// unreachable, its mapping has followed the device, so a fresh poll without a failure or a move is enough. An
+    /// unreachable member was mapped back without evidence, so DPS must show that it is not at the target.
     fn on_return_poll(&mut self, result: &PollResult, may_be_stale: bool) {
         match result {
             _ if may_be_stale => self.defer(DEFERRED, RETRY_DELAY),
@@ -409,13 +459,17 @@ impl MemberCheck {
             PollResult::NoHub(NoHubReason::Enrolling) => {
                 self.defer(DEFERRED, Duration::from_millis(ASSIGNING_TTL_MS))
             }
-            // A nudge cannot change a fixed host name, and a disconnect would hide the device.
+            // The device bypasses DPS, and is connected to its copy at the target through a fixed host name. A nudge
+            // cannot change that name, and a disconnect would make the device look as if it had left the copy.
             PollResult::UsesCopy => self.await_return(reasons::USES_COPY),
-            // The device may have reached the target before its registration failed, or before Berth deleted the record.
+            // The device may have reached the target unobserved, before a later registration failed. The failure alone
+            // does not show that it is back, so the check reads which hub the record names.
             _ if result.has_failed() && !self.member.is_unreachable => {
                 self.has_return_failed = true;
                 self.send(CheckRequest::ReadRegistration);
             }
+            // The target is lost, so Berth may have deleted a record that named it. A missing record then does not show
+            // that the device has stayed at its source. Only its identity there does.
             PollResult::NoHub(NoHubReason::Unassigned | NoHubReason::Unknown)
                 if self.guard.hop.deletes_record =>
             {
@@ -428,6 +482,8 @@ impl MemberCheck {
             }
             PollResult::NoHub(NoHubReason::Disabled) => self.block(ENROLLMENT_DISABLED),
             _ if self.is_disabled() => self.block(ENROLLMENT_DISABLED),
+            // An immediate rollback has switched lookups, but DPS still has the device at another hub. Calls to it fail
+            // until it registers again.
             PollResult::Drift(drift) if drift.theirs.hub.is_some() => {
                 self.show(Some(reasons::not_returned(self.member.migration)));
                 self.nudge(false);
@@ -438,9 +494,11 @@ impl MemberCheck {
 
     /// Ends a rollback if the failed registration has left the device at its source.
     fn on_failed_return(&mut self, topology: &Topology, state: &ObservedRegistration, hub: Option<&HubName>) {
+        // The device has registered again since the poll, so the next check judges the new record.
         if !matches!(state, ObservedRegistration::Failed { .. }) {
             return self.check_again();
         }
+        // The record of a failure may omit the previous hub. The identity at the source must then decide.
         let Some(name) = hub else { return self.send(CheckRequest::ReadIdentity(self.member.source)) };
         if topology.resolve_hub(name).is_some_and(|hub| hub.no == self.member.source) {
             return self.accept_enrollment();
@@ -450,6 +508,8 @@ impl MemberCheck {
 
     /// Ends a rollback for which DPS names no hub, unless the device may have lost its identity at the source.
     fn on_identity_at_source(&mut self, identity: ObservedIdentity) {
+        // DPS removes the identity from the source when it moves a device, so a device without one has not returned. A
+        // source that is down cannot show the identity, and the rollback waits for it too.
         let is_unread = identity == ObservedIdentity::Unknown && self.guard.hop.destination.health.is_down();
         if identity != ObservedIdentity::Missing && !is_unread {
             return self.accept_enrollment();
@@ -476,6 +536,8 @@ impl MemberCheck {
         self.stays_due = true;
         let is_write = request == CheckRequest::WriteEnrollment;
         let reads_identity = matches!(request, CheckRequest::ReadIdentity(_));
+        // The device may have reached the target before its enrollment was restored, and only this poll would show
+        // that. The rollback therefore repeats the poll after any kind of failure.
         if request == CheckRequest::Poll && self.confirms_return() {
             let reason = match failure {
                 CheckFailure::Refused => REFUSED,
@@ -485,10 +547,13 @@ impl MemberCheck {
             return self.defer(reason.because(&problem), retry_after.max(RETRY_DELAY / 2));
         }
         match failure {
+            // Without the identity, Berth could redirect a revoked device, so the member waits. The refusal comes from
+            // a hub and not from DPS, so it does not suspend the scope.
             CheckFailure::Unauthorized if reads_identity => {
                 self.defer(IDENTITY_REFUSED.because(&problem), retry_after)
             }
             _ if reads_identity => self.defer(IDENTITY_UNREAD.because(&problem), retry_after),
+            // A deletion needs its own right, RegistrationStatusWrite. The credential may work for all other calls.
             CheckFailure::Unauthorized if request == CheckRequest::DeleteRegistration => {
                 self.block(CANNOT_DELETE.because(&problem))
             }
@@ -499,8 +564,9 @@ impl MemberCheck {
             CheckFailure::Unauthorized => {
                 self.block(UNAUTHORIZED.because(&problem));
                 self.actions.extend([CheckAction::RetryAfter(retry_after), CheckAction::SuspendScope]);
+                // This check has just recorded the instruction, but DPS has refused the write. Berth withdraws the
+                // instruction, so that the member starts again, under the rate limit, when the credential works.
                 if is_write && self.member.needs_instruction() {
-                    // Nothing was written. The member starts again, under the rate limit, when the credential works.
                     self.send(CheckRequest::Record(MemberEvent::Uninstructed));
                 }
             }
@@ -511,12 +577,14 @@ impl MemberCheck {
     fn accept_enrollment(&mut self) {
         self.show(None);
         if self.member.is_back_at_source() {
+            // The operator has pointed the group at the target, and has not pointed it back. The device is at its
+            // source, but its next registration would undo the rollback.
             if let Some(GroupLever::Blocked(reason, only_hub)) = self.group.clone()
                 && only_hub == Some(self.member.target)
             {
-                // The device's next registration would undo the rollback.
                 return self.block(reason);
             }
+            // DPS can show a registration seconds late. If the rollback ended now, the device could be at the target.
             if !self.lag_left.is_zero() {
                 return self.defer(CONFIRMING, self.lag_left);
             }
@@ -548,7 +616,8 @@ impl MemberCheck {
         self.guard.hop.enrollment.is_disabled
     }
 
-    /// True if both the mapping and the enrollment point at the source again, so that a poll can end the rollback.
+    /// True if both the mapping and the enrollment point at the source again, so that a poll can end the rollback. If
+    /// Berth cannot restore the enrollment, the member shows that obstacle instead.
     fn confirms_return(&self) -> bool {
         self.member.is_back_at_source() && !matches!(self.enrollment, Some(CachedEnrollment::NoLever(_)))
     }
@@ -588,16 +657,20 @@ impl MemberCheck {
     }
 
     fn nudge(&mut self, is_charged: bool) {
+        // The group can send the device to another hub, so a nudge must wait until the operator has changed the group.
         if let Some(GroupLever::Blocked(reason, _)) = self.group.clone() {
             self.block(reason);
             return self.explain_risks();
         }
         self.explain_risks();
+        // A nudge makes the device drop its connection. That does harm if DPS cannot register it at its destination,
+        // and is useless if it has no hub to leave: the move is paused, or the device has returned.
         if !self.guard.allows_nudge() || self.member.hub_to_leave().is_none() {
             return;
         }
         let is_directed = match self.enrollment {
             Some(CachedEnrollment::UpToDate) => true,
+            // Until DPS calls Berth's hook, the webhook may be another one, which could assign the same hub again.
             Some(CachedEnrollment::Webhook) => self.has_hook,
             Some(CachedEnrollment::Group) => self.group == Some(GroupLever::Directed),
             Some(CachedEnrollment::NoLever(_)) | None => false,

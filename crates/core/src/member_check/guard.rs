@@ -18,6 +18,8 @@ pub(super) struct Guard {
 
 impl Guard {
     pub(super) fn new(member: MoveState, hubs: KnownHubs) -> Self {
+        // In a cut-over or an immediate rollback, lookups name the destination before the device is there. DPS must
+        // then follow them even if that hub is down, so its outage does not hold the member.
         let switches_first =
             member.hub == member.destination || member.direction == MoveDirection::ImmediateRollback;
         let hop = Hop { is_disabled: member.is_disabled, switches_first, ..Hop::default() };
@@ -33,7 +35,9 @@ impl Guard {
         self.hop.enrollment.is_disabled = *registration == ObservedRegistration::Disabled;
         let (record, origin) =
             Record::locate(topology, registration, recorded_hub.as_ref(), self.member.arrival_hub());
-        // If nothing shows that the device has left its source, restoring its enrollment moves nothing.
+        // A rollback may find no record, or one without a hub while the mapping has followed the device. Nothing then
+        // shows that the device has left its source, and restoring its enrollment moves nothing. It counts as arrived,
+        // so that no revocation or outage holds that write.
         let has_stayed = match record {
             Record::Absent => true,
             Record::Unknown => !self.member.is_unreachable,
@@ -48,18 +52,26 @@ impl Guard {
     ///
     /// `redirects` is true if the check is about to send the device to its destination.
     pub(super) fn needs_identity(&self, redirects: bool) -> bool {
+        // Berth reads the identity because DPS could enable a revoked device at its new hub. That cannot happen if the
+        // device is there already, or if DPS refuses it because its enrollment is disabled.
         if self.hop.record == Record::Destination || self.hop.enrollment.is_disabled {
             return false;
         }
+        // An operator may have enabled a disabled identity again, and the member would stay held without a new read.
+        // Any other member needs the read only just before Berth redirects it.
         self.hop.is_disabled || (redirects && !self.hop.is_held())
     }
 
     /// Returns true if the operator has allowed Berth to delete a registration record that names `hub`.
     pub(super) fn is_lost(&self, hub: HubNo) -> bool {
+        // The rollback of an evacuation returns to the hub that was declared lost. A record that names it must stay,
+        // because it shows that the device is back.
         if hub == self.member.arrival_hub() {
             return false;
         }
         let is_lost_source = self.member.is_source_lost && hub == self.member.source;
+        // The operator has passed `--source-lost` to this migration, or to another one whose hub is still down. DPS
+        // would fail to move a device from that hub in any migration.
         is_lost_source || self.hubs.get(&hub).is_some_and(|known| known.is_lost)
     }
 
@@ -77,7 +89,10 @@ impl Guard {
         self.member.is_evacuation && self.hubs.keys().any(|hub| self.is_lost(*hub))
     }
 
-    /// Returns true if DPS can register the device. A nudge makes the device drop its connection.
+    /// Returns true if DPS can register the device at its destination.
+    ///
+    /// A nudge makes the device drop a working connection. It would stay offline if its enrollment is disabled, or if
+    /// the destination is down or has spent its daily messages. DPS could enable a device that is held as revoked.
     pub(super) fn allows_nudge(&self) -> bool {
         !self.hop.enrollment.is_disabled
             && !self.hop.is_held()
@@ -87,6 +102,7 @@ impl Guard {
     /// Returns the risk that keeps the device from arriving, if any.
     pub(super) fn hindrance(&self) -> Option<Hindrance> {
         if self.hop.has(RiskKind::Revoked) {
+            // If the revoked identity was deleted too, the operator cannot enable it, and needs other advice.
             Some(if self.hop.origin.identity == ObservedIdentity::Missing {
                 reasons::REVOKED_AND_DELETED
             } else {

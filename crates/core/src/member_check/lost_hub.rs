@@ -16,12 +16,15 @@ impl MemberCheck {
         let recorded = hub.and_then(|name| topology.resolve_hub(name)).map(|hub| hub.no);
         let names_lost_hub = recorded.is_some_and(|hub| self.guard.is_lost(hub));
         match state {
+            // The lost hub works again, so DPS can carry the device's twin. Deleting the record would lose that twin.
             ObservedRegistration::Assigned { .. }
                 if names_lost_hub && recorded.is_some_and(|hub| self.guard.has_returned(hub)) =>
             {
                 self.show(None);
                 self.nudge(false);
             }
+            // The record is gone, so the device only has to register. If a rollback's lookups name the source, the
+            // member needs a poll instead, because only that can end its rollback.
             ObservedRegistration::Unassigned if !self.member.is_back_at_source() => {
                 self.show(None);
                 self.nudge(false);
@@ -31,7 +34,8 @@ impl MemberCheck {
                 self.emit(CheckAction::CountProgress);
                 self.send(CheckRequest::DeleteRegistration);
             }
-            // The record of a failure may omit the previous hub.
+            // The record of a failure may omit the previous hub. If the member's own origin is lost, that hub is the
+            // likely cause, and each further registration would fail in the same way.
             ObservedRegistration::Failed { .. } if hub.is_none() && self.guard.hop.deletes_record => {
                 self.show(Some(REGISTRATION_FAILED));
                 self.send(CheckRequest::DeleteRegistration);
@@ -46,6 +50,9 @@ impl MemberCheck {
     }
 
     /// True if the origin is lost, and DPS would send a device without a registration record to the destination.
+    ///
+    /// A deletion frees the device to register at another hub. Berth therefore deletes nothing while the member is held
+    /// or the move is paused, or before the enrollment or the group leads to the destination.
     pub(super) fn may_need_deletion(&self) -> bool {
         let is_directed = match self.enrollment {
             Some(CachedEnrollment::UpToDate | CachedEnrollment::Webhook) => true,

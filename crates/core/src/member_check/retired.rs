@@ -28,8 +28,10 @@ impl MemberCheck {
 
         match (request, observation) {
             (_, Enrollment(observed)) => self.direct_retired(topology, *observed),
-            // The device may belong to a group.
+            // The device may belong to a group. Berth has nothing to write, but the record may name a lost hub.
             (_, NoEnrollment) => self.leave_lost_hub(),
+            // Berth can do nothing more for this enrollment. A retired device may never return, so an obstacle that
+            // would block a live member must not keep the migration open.
             (_, NotLinked | Failed { failure: CheckFailure::Permanent, .. }) | (DeleteRegistration, Done) => {
                 self.end_retired()
             }
@@ -38,6 +40,8 @@ impl MemberCheck {
             }
             (PrepareWrite { .. }, Done) => self.on_prepared(),
             (Record(MemberEvent::Instructed), Done) if self.is_prepared => self.send(WriteEnrollment),
+            // The write ends the member's move, unless its record may name a lost hub. The next check deletes such a
+            // record, because DPS could not register the device when it returns.
             (WriteEnrollment, Done) if !self.guard.may_be_on_lost_hub() => {
                 self.member.is_instructed = true;
                 self.enrollment = Some(CachedEnrollment::UpToDate);
@@ -45,7 +49,8 @@ impl MemberCheck {
             }
             (_, Registration { state, hub, .. }) => {
                 let hub = hub.and_then(|name| topology.resolve_hub(&name));
-                // The record of a failure may omit the previous hub.
+                // A device that returns cannot register while its record names a lost hub. The record of a failure may
+                // omit the previous hub, so Berth deletes that one too.
                 let has_failed = matches!(state, ObservedRegistration::Failed { .. });
                 if hub.map_or(has_failed, |hub| self.guard.is_lost(hub.no)) {
                     self.send(DeleteRegistration);
@@ -59,7 +64,8 @@ impl MemberCheck {
 
     fn direct_retired(&mut self, topology: &Topology, observed: ObservedEnrollment) {
         let ObservedEnrollment { mut policy, registration, recorded_hub, verdict } = observed;
-        // A device without a record has no hub to keep.
+        // The policy "never reprovision" keeps a device at the hub in its record. A device without a record has no hub
+        // to keep, so DPS follows the enrollment, and Berth must redirect it.
         policy.keeps_hub &= recorded_hub.is_some();
         match (verdict, &registration) {
             // The device is back. Its next check is that of a live member.

@@ -8,6 +8,9 @@ use crate::Topology;
 
 impl MemberCheck {
     /// Returns true if an earlier write may still replace an enrollment that names the destination.
+    ///
+    /// In a rollback, that is the write that instructed the member. In another move, it is a write that DPS has not
+    /// acknowledged, as when an evacuation takes over from a rollback. One acknowledged write in a term is enough.
     pub(super) fn needs_rewrite(&self, topology: &Topology, policy: &EnrollmentPolicy) -> bool {
         let member = &self.member;
         let undoes_write = member.direction.is_rollback() && member.is_instructed;
@@ -20,12 +23,14 @@ impl MemberCheck {
 
     pub(super) fn rewrite(&mut self) {
         self.is_rewriting = true;
-        // A member at the target registers once more. Its nudge counts as charged after a write.
+        // A device that is not at its destination registers once more, and the nudge after a write assumes that the
+        // budget for this is reserved. A retired member gets no nudge.
         let is_away = !self.member.is_back_at_source() || self.member.is_unreachable;
         self.send(CheckRequest::PrepareWrite { reserves_registration: is_away && !self.member.is_retired });
     }
 
-    /// A refusal must not block the move, so the next check trusts its read.
+    /// Gives up a rewrite that DPS has refused. The enrollment already names the destination, so a missing right must
+    /// not block the move. The next check trusts its read.
     pub(super) fn abandon_rewrite(&mut self) {
         self.emit(CheckAction::MarkRestored);
         self.check_again();

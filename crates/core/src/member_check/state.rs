@@ -27,8 +27,12 @@ impl MoveDirection {
         let (head, is_cut_over) = (&migration.head, migration.spec.mode == Mode::CutOver);
         Some(match (head.phase, head.paused_in) {
             (Phase::Moving | Phase::Settling, _) => Self::Forward,
+            // The operator has completed the move early. Retired devices must still be redirected, or they would return
+            // to the source.
             _ if migration.is_completing_retired() => Self::Forward,
-            // Lookups already return the target, so DPS must follow even during a pause.
+            // In a cut-over, lookups already return the target, so DPS must follow even during a pause. Otherwise the
+            // devices would stay unreachable. Only the pause after a restore also stops those updates, because the
+            // restored migration may be behind Azure.
             (Phase::Paused, Some(Phase::Moving)) if is_cut_over && !head.is_frozen => Self::Forward,
             (Phase::Paused, Some(Phase::Moving)) => Self::Paused,
             _ if migration.is_immediate_rollback() => Self::ImmediateRollback,
@@ -84,13 +88,19 @@ impl MoveState {
         };
         let is_released = migrations.is_released(mapping);
         let is_pending = match state.direction {
+            // A rollback must restore the enrollment of an instructed member, and bring back one that is mapped to the
+            // target. The move has not touched any other member.
             MoveDirection::Rollback | MoveDirection::ImmediateRollback => {
                 state.is_instructed || state.is_at_target()
             }
+            // A retired member needs only an enrollment write. A pause forbids that write, and an early completion
+            // waits for nothing else.
             MoveDirection::Paused if state.is_retired => false,
             MoveDirection::Forward if migration.head.phase == Phase::Completing && !state.is_retired => false,
-            // A member settles only after its enrollment has been checked, which a pause prevents.
+            // An instructed device can still arrive during a pause, and lookups must follow it. Once it is at the
+            // target, it waits: a member settles only after its enrollment has been checked, which a pause prevents.
             MoveDirection::Paused => is_released && state.is_instructed && !state.is_at_target(),
+            // A cut-over maps a member to the target before the device is there, so its checks go on until it settles.
             MoveDirection::Forward => is_released && !(state.is_at_target() && member.is_settled),
         };
         is_pending.then_some(state)
@@ -124,6 +134,8 @@ impl MoveState {
         match self.direction {
             MoveDirection::Forward => Some(self.source),
             MoveDirection::Paused => None,
+            // Here the mapping follows the device, so one that is mapped to the source has returned. An immediate
+            // rollback resets the mapping first, so the device may be at the target whatever lookups say.
             MoveDirection::Rollback => self.is_at_target().then_some(self.target),
             MoveDirection::ImmediateRollback => Some(self.target),
         }
@@ -219,13 +231,18 @@ impl EnrollmentPolicy {
         } else if self.uses_webhook {
             RequiredChange::Webhook
         } else if self.names_only(hub) && self.is_static && !self.lacks_policy {
+            // Naming the hub is not enough. Without a reprovisioning policy, a device with an old SDK stays on its hub,
+            // so Berth writes an enrollment that lacks one.
             RequiredChange::Nothing
         } else {
             RequiredChange::Write
         }
     }
 
-    /// Returns true if the enrollment's webhook cannot choose `hub`. DPS offers it only the listed hubs.
+    /// Returns true if the enrollment's webhook cannot choose `hub`.
+    ///
+    /// DPS offers a webhook only the listed hubs, or all linked hubs if the list is empty. Without this test, the
+    /// member would wait for a hook that cannot move it, and show no reason.
     pub fn hides_from_webhook(&self, hub: &HubName) -> bool {
         self.uses_webhook && !self.hubs.is_empty() && !self.hubs.iter().any(|named| named.same_hub(hub))
     }
@@ -236,6 +253,8 @@ impl EnrollmentPolicy {
 
     /// Returns the first listed hub if the list would move a device away from `hub`.
     pub fn hub_instead_of(&self, hub: &HubName) -> Option<&HubName> {
+        // The list does not decide if the policy forbids moves, or if a webhook chooses the hub. A list that includes
+        // `hub` lets DPS assign it again.
         let may_stay =
             self.keeps_hub || self.uses_webhook || self.hubs.iter().any(|named| named.same_hub(hub));
         self.hubs.first().filter(|_| !may_stay)

@@ -25,28 +25,40 @@ impl Migration {
     }
 
     /// Returns true during a rollback that changes lookups first, wherever the devices are.
+    ///
+    /// That is the default for a cut-over, and an option for a handover. The operator can end it with `rollback
+    /// --follow`.
     pub fn is_immediate_rollback(&self) -> bool {
         self.head.phase == Phase::RollingBack && self.has_switched_lookups() && !self.head.follows_devices
     }
 
     /// Returns true if a member that is mapped to `hub` counts as unreachable.
     pub fn is_unreachable(&self, member: &Member, hub: HubNo) -> bool {
+        // A move does not wait for a retired device. It may never register again, so Azure might never confirm it.
         if member.is_retired {
             return false;
         }
-        // A member that is found at its target becomes instructed.
+        // In a rollback, an instructed device may have registered at the target, although lookups name the source. A
+        // member that is found at its target becomes instructed too.
         let may_have_left = self.head.phase == Phase::RollingBack && member.is_instructed;
-        // An immediate rollback ignores what Azure says about a member whose mapping it has yet to reset.
-        self.has_switched_lookups() && !member.is_settled && (hub == member.target || may_have_left)
-            || self.is_immediate_rollback() && hub == member.target
+        let is_unconfirmed = self.has_switched_lookups() && !member.is_settled;
+        // A cut-over maps a member to the target while the device may still be connected to the source.
+        let may_be_elsewhere = is_unconfirmed && (hub == member.target || may_have_left);
+        // An immediate rollback resets the mappings in chunks, and ignores what Azure says about a member until then.
+        // Even a settled member therefore counts.
+        let awaits_reset = self.is_immediate_rollback() && hub == member.target;
+        may_be_elsewhere || awaits_reset
     }
 
     /// Returns true if a former member with this outcome counts as unreachable.
     pub fn is_unreachable_outcome(&self, outcome: MemberOutcome) -> bool {
         match self.head.phase {
+            // A cut-over leaves its stragglers mapped to the target, where Azure has not seen them. A handover's
+            // stragglers keep the hub that they use.
             Phase::Completing | Phase::Completed => {
                 self.spec.mode == Mode::CutOver && outcome == MemberOutcome::Straggler
             }
+            // A rollback has mapped this straggler to the source without evidence, and it may be at the target.
             _ => self.has_switched_lookups() && outcome == MemberOutcome::StragglerAway,
         }
     }
@@ -57,14 +69,20 @@ impl Migration {
             return mapping.member.is_none() && self.is_found_at_lost_source(mapping);
         }
         let Some(end) = self.history.values().next_back() else { return false };
+        // A handover's straggler keeps its old hub, but can still register at the other one after the migration has
+        // ended. An unreachable straggler is mapped to its destination already, so lookups have nothing to follow.
         let is_followed = outcome.is_straggler() && !self.is_unreachable_outcome(outcome);
-        // A change of the status or the labels keeps the evidence.
+        // The wait ends when the mapping gets another hub, or the device joins another migration. A change of the
+        // status or the labels raises the revision but keeps the evidence, so it does not end the wait.
         let has_same_hub =
             mapping.revision <= end.revision || mapping.evidence.at.seconds() < end.at.seconds();
         is_followed && has_same_hub && mapping.member.is_none()
     }
 
-    /// If a lost source returns, its registry locates the stragglers. They still leave when they next register.
+    /// Returns true if Berth has mapped a straggler of a completed evacuation back to its lost source.
+    ///
+    /// If that hub returns, its registry shows the stragglers, and Berth adopts it. Their enrollments still name the
+    /// target, so they leave when they next register. Lookups would then name a leftover identity until a sweep.
     fn is_found_at_lost_source(&self, mapping: &Mapping) -> bool {
         self.spec.is_source_lost
             && self.head.phase == Phase::Completed
@@ -85,6 +103,7 @@ impl Migration {
             return 0;
         }
         let tally = self.tally();
+        // These are the cases of `is_unreachable`, counted from the tally.
         let away = if self.head.phase == Phase::RollingBack { tally.unconfirmed_at_source() } else { 0 };
         let confirmed = if self.is_immediate_rollback() { 0 } else { tally.settled() };
         tally.at_target() - confirmed + away + self.unreachable_stragglers()
@@ -97,6 +116,8 @@ impl Migration {
         if member.is_retired {
             return false;
         }
+        // A member without DPS settles without an instruction, and Azure has confirmed nothing about it. With
+        // `--follow`, lookups would wait at the target for the return of a device that may never have left.
         let is_confirmed = member.is_settled && member.is_instructed;
         self.is_immediate_rollback() || self.spec.mode == Mode::CutOver && !is_confirmed
     }
