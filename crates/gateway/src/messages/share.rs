@@ -16,10 +16,10 @@ use crate::fair_share::{FairShare, SharePermit};
 
 /// One destination can hold half of a link's credit.
 const FACTOR: usize = 1;
-/// Maximum wait for a slot. It lets a broadcast outlast a short pause of its hubs.
-const SLOT_TIMEOUT: Duration = Duration::from_secs(5);
-/// The wait ends after this time if the destination holds half of the link by then. Its waiting messages have taken the
-/// rest of the credit, so a hub that hangs would otherwise block the link for the whole [`SLOT_TIMEOUT`].
+/// A message waits for a slot this many times. That lets a broadcast outlast a short pause of its hubs.
+const WAITS_MAX: u32 = 5;
+/// The length of one wait. No other follows if the destination holds half of the link by then. Its waiting messages have
+/// taken the rest of the credit, so a hub that hangs would otherwise block the link through all waits.
 pub(super) const SHORT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The cause of a message's wait.
@@ -88,9 +88,12 @@ impl CreditShares {
             slot.permit = share.slots.try_acquire();
         } else {
             let mut wait = pin!(share.wait_for_slot());
-            slot.permit = timeout(SHORT_TIMEOUT, &mut wait).await.ok();
-            if slot.permit.is_none() && !self.holds_half(link, &slot.destination) {
-                slot.permit = timeout(SLOT_TIMEOUT.saturating_sub(SHORT_TIMEOUT), wait).await.ok();
+            // Beside slow sends, a hub that hangs reaches half of the link only after the first second.
+            for _ in 0..WAITS_MAX {
+                slot.permit = timeout(SHORT_TIMEOUT, &mut wait).await.ok();
+                if slot.permit.is_some() || self.holds_half(link, &slot.destination) {
+                    break;
+                }
             }
             share.is_stalled.fetch_or(slot.permit.is_none(), Ordering::Relaxed);
         }
@@ -206,5 +209,20 @@ mod tests {
         assert_eq!(try_now(1, Destination::Hub("hub".into())), Some(true));
         drop(held);
         assert!(shares.links.lock().is_empty());
+    }
+
+    #[tokio::test]
+    async fn wait_ends_once_its_hub_holds_half_of_the_link() {
+        let shares = CreditShares::new(4);
+        let acquire = |hub: &str| shares.acquire(1, Destination::Hub(hub.into()));
+        let healthy = [acquire("b").await, acquire("c").await];
+        let _stuck = acquire("a").await;
+        let (mut first, mut second) = (pin!(acquire("a")), pin!(acquire("a")));
+        let both = async { tokio::join!(&mut first, &mut second) };
+        assert!(timeout(SHORT_TIMEOUT * 3 / 2, both).await.is_err());
+        drop(healthy);
+        let _half = first.await.unwrap();
+        tokio::time::sleep(SHORT_TIMEOUT).await;
+        assert!(matches!(second.now_or_never(), Some(None)));
     }
 }
