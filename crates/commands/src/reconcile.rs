@@ -275,14 +275,15 @@ async fn print_warnings(client: &berth_client::Client, has_drift: bool, screen: 
     }
 }
 
-/// Explains the first duplicates whose registrations name other devices. A record of the list has no field for that ID.
+/// Explains the first entries whose registrations name other devices. A record of the list has no field for that ID.
 async fn explain_other_ids(client: &berth_client::Client, rows: &[Drift], screen: &mut Screen) {
-    let duplicates = rows.iter().filter(|drift| {
-        drift.class.number() == v1::DriftClass::Duplicate as i32
-            && !drift.second_identity
-            && drift.ours.status.is_some()
-    });
-    for Drift { device_id, .. } in duplicates.take(CLASS_ROWS_MAX) {
+    let first_of = |class: v1::DriftClass| {
+        let rows = rows.iter().filter(move |drift| drift.class.number() == class as i32);
+        rows.filter(|drift| !drift.second_identity && drift.ours.status.is_some()).take(CLASS_ROWS_MAX)
+    };
+    for Drift { device_id, .. } in
+        first_of(v1::DriftClass::Duplicate).chain(first_of(v1::DriftClass::Missing))
+    {
         if let Some(diagnosis) = observations::explain(client, device_id).await
             && diagnosis.kind == Diagnosis::OTHER_ID
         {

@@ -13,6 +13,10 @@ async fn assert_wrong_letter_case_gives_way(bed: AzureBed) {
     let drift = bed.berth("reconcile drift --output jsonl").await;
     assert_eq!((drift.matches("\"class\"").count(), drift.matches("MISSING").count()), (3, 3), "{drift}");
     assert_eq!(sweep.found.iter().map(|found| found.count).sum::<u64>(), 3, "{sweep:?}");
+    for line in ["reconcile drift", "reconcile device UNIT-000000"] {
+        let (_, output) = bed.try_berth(line).await;
+        assert!(output.contains("`unit-000000`") && output.contains("keep the enrollment"), "{output}");
+    }
     bed.stop().await;
 }
 

@@ -5,13 +5,16 @@ use std::time::Duration;
 
 use berth_core::member_check::{Hindrance, MoveState};
 use berth_core::reachability::{Facts, PendingMove};
+use berth_core::reconcile::DriftClass;
 use berth_core::risk::{Affected, Risk, RiskKind};
-use berth_core::{DeviceId, HubName, Mapping, ObjectKind, ScopeNo, Timestamp, Topology};
+use berth_core::{
+    DeviceId, HubName, Mapping, ObjectKind, Registration, RegistrationId, ScopeNo, Timestamp, Topology,
+};
 use berth_io::shell;
 use berth_proto::convert::{risk_message, time_message};
 use berth_proto::error::ApiError;
 use berth_proto::v1;
-use berth_reconcile::{DRIFTS_MAX, DriftAspect, Term, has_dps, stranded_by, sweep_gaps};
+use berth_reconcile::{DRIFTS_MAX, DriftAspect, DriftEntry, Term, has_dps, stranded_by, sweep_gaps};
 use berth_store::machine::Snapshot;
 use tonic::{Request, Response, Status};
 
@@ -108,6 +111,19 @@ impl Api {
     }
 }
 
+/// Returns the other device to which the registration of a listed device belongs.
+///
+/// A device that was imported in another letter case loses its registration ID to the real one, and is then missing.
+/// The advice for a missing device would make the operator delete the real device's enrollment.
+fn rival(snapshot: &Snapshot, device: &DeviceId, mapping: &Mapping, entry: &DriftEntry) -> Option<DeviceId> {
+    if entry.drift.class != DriftClass::Missing || mapping.registration != Registration::None {
+        return entry.rival.clone();
+    }
+    let holders = snapshot.registered(&RegistrationId::parse(device.as_str()).ok()?, mapping.scope).ok()?;
+    let mut holders = holders.into_iter().map(|(_, holder, _)| holder);
+    holders.find(|holder| holder != device && holder.as_str().eq_ignore_ascii_case(device.as_str()))
+}
+
 impl Api {
     async fn device_facts(&self, snapshot: &Snapshot, device: &DeviceId) -> Result<Facts, ApiError> {
         let leader = self.leader()?;
@@ -135,7 +151,7 @@ impl Api {
             health: hub.map(|hub| leader.health.of(snapshot.topology(), hub.no)).unwrap_or_default(),
             is_dps_failing: mapping.scope.and_then(|no| leader.term.azure.dps_failures.of(no)).is_some(),
             connected_at: leader.term.drifts.connected_at(device),
-            rival: drift.as_ref().and_then(|(_, entry)| entry.rival.clone()),
+            rival: drift.as_ref().and_then(|(_, entry)| rival(snapshot, device, &mapping, entry)),
             drift: drift.map(|(_, entry)| entry.drift),
             registration_failure: leader.term.cache.registration_failure(device),
             connection: leader.connections.get(device, mapping.epoch),
