@@ -261,3 +261,40 @@ async fn stale_plan_token_is_rejected() {
     assert!(code == Code::InvalidArgument && error.to_string().contains("plan_token"), "{error}");
     test.server.stop().await;
 }
+
+/// A token hashes `Debug` output. A renamed field would invalidate the reviewed plans during a rolling upgrade.
+#[tokio::test(flavor = "multi_thread")]
+async fn plan_token_keeps_its_hash_across_releases() {
+    let mut test = MigrationNode::start(3).await;
+    let labels = [("ring".to_owned(), "1".to_owned())].into();
+    let selector = v1::DeviceSelector { hub: HUB_1.to_owned(), labels, ..Default::default() };
+    let abort = v1::AbortRule { failed_basis_points: Some(500), ..Default::default() };
+    let step = v1::TrafficStep {
+        subscription: "00000000-0000-0000-0000-000000000001".to_owned(),
+        resource_group: "group".to_owned(),
+        profile: "profile".to_owned(),
+        kind: v1::TrafficEndpointKind::Azure.into(),
+        endpoint: "endpoint".to_owned(),
+        weight: Some(1),
+        enabled: None,
+    };
+    let sizes = [v1::wave_size::Size::Devices(1), v1::wave_size::Size::Rest(v1::WaveRest {})];
+    let detailed = v1::MigrationSpec {
+        population: Some(v1::migration_spec::Population::Selector(selector)),
+        waves: sizes.map(|size| v1::WaveSize { size: Some(size) }).into(),
+        ramp: Some(v1::MigrationRamp {
+            abort: Some(abort),
+            nudge_method: "register".to_owned(),
+            ..Default::default()
+        }),
+        traffic: vec![step],
+        ..hub_cut_over()
+    };
+    let mut hashes = Vec::new();
+    for spec in [hub_cut_over(), detailed] {
+        let token = test.try_plan(spec, &[]).await.unwrap().into_inner().plan_token;
+        hashes.push(berth_proto::PlanToken::decode(&token).unwrap().inputs_hash);
+    }
+    assert_eq!(hashes, [16_722_071_038_211_263_560, 9_993_701_623_501_846_233]);
+    test.server.stop().await;
+}
