@@ -13,6 +13,18 @@
 //! the same sample. The leader checks the plan token just before it creates the migration. The token therefore catches
 //! stale plans, while staging protects against races. `plan/targets` and `balance/shortlist` keep the target hubs in
 //! order, so no step of a plan visits them all.
+//!
+//! The rules about Azure use the terms of the manual, and these:
+//!
+//! | Term | Meaning |
+//! |---|---|
+//! | Switched | A migration has chosen the mapping's hub, and Azure has not shown the device there since. |
+//! | Expected | An operator or a cut-over has chosen the hub, and the device has yet to register there. |
+//! | Late | DPS shows a straggler at a hub of its ended migration. |
+//! | Guess | A hub, scope or registration ID that Azure has never confirmed |
+//! | Directed | DPS will assign the destination at the device's next registration. |
+//! | Lever | Berth's means of directing a device: its enrollment, its group or the hook |
+//! | Hop | One device's way from the hub that it leaves to its destination; see [`hop`] |
 
 pub mod allocation;
 mod backoff;

@@ -315,7 +315,8 @@ impl MemberCheck {
         }
         // The enrollment includes the registration, which saves a poll. The member must be instructed before it
         // settles, so that a rollback restores its enrollment. If Berth cannot change the enrollment, there is nothing
-        // to restore, and a device that has reached the target by other means settles too.
+        // to restore, and a device that has reached the target by other means settles too. A disabled enrollment does
+        // not show the device's hub, so only an assigned record counts.
         let can_settle = matches!(registration, ObservedRegistration::Assigned { .. })
             && member.is_at_target()
             && !member.direction.is_rollback()

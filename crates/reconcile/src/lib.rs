@@ -12,6 +12,19 @@
 //!          → verify/hub_loss (a write that needs the same proof), verify/repeat (a check that could not decide)
 //! ```
 //!
+//! The code uses the terms of the manual, and these:
+//!
+//! | Term | Meaning |
+//! |---|---|
+//! | Check | One verification of a device. A *flight* is a check that concurrent callers share. |
+//! | Reading | What DPS or a hub has answered in a check. In a *miss*, the mapped hub lacks the device. |
+//! | Exempt | A hub or scope that a proof of absence need not read, such as a hub that is offline or has no credential |
+//! | Required scope | A scope that such a proof must read, because it links the hub of a device without a scope |
+//! | Standing proof | A proof of absence from the last ten minutes. It answers if a new check fails. |
+//! | Lane | The queued checks that need the same budgets |
+//! | Aspect | The subject of a drift entry. A device can have one entry for each. |
+//! | Marker | The status reason that a disconnect writes into the identity that it disables |
+//!
 //! The modules are layers, from the bottom to the top:
 //!
 //! | Module | Purpose |

@@ -1,9 +1,24 @@
 //! Compares single devices with Azure, and repairs their mappings or lists their drift.
+//!
+//! An app reports that `west` has not found a device that the directory maps there. The answer passes through seven types:
+//!
+//! | Type | It says | DPS names `east` | The identity is deleted | `west` cannot be read |
+//! |---|---|---|---|---|
+//! | `Verdict` (`core/reconcile/judge`) | What to store | `Write` | `Negative`, of the kind `Missing` | `QueryIdentity`, and that read fails |
+//! | `Finding` (`outcome`) | What the check has found | `Changed` | `Negative` | `NotVerified` |
+//! | `Conclusion` (`core/reconcile/conclude`) | Whether an absent device is gone | None | `TooEarly`, and after DPS's lag `Gone` | None |
+//! | `Answer` (`server/rpc/report/answer`) | What the app may be told | `for_finding` | `unverified`, then `gone` | `unverified` |
+//! | `ReportResponse` | The same, in the released API | `CHANGED`, with `east` | `NOT_VERIFIED`, then `NEGATIVE` | `NOT_VERIFIED`, with a delay |
+//! | `Decision` (`proto/follow`) | What the caller does next | `CallNow` | `ReportAfter`, then `Final` | `ReportAfter` |
+//! | `Next` (`server/rpc/follow`) | The same, for a caller of `Follow` | `call` | `wait_ms`, then a final `stop` | `wait_ms`, never a final `stop` |
+//!
+//! A report retires no device. For an event or a sweep, the deleted device gets the verdict `Absent` instead, and `hub_loss`
+//! commits that write once the conclusion is `Gone`.
 
 mod absence;
 pub(crate) mod backlog;
 mod copies;
-pub(crate) mod destination;
+mod destination;
 pub mod device;
 mod flights;
 mod group_listing;

@@ -70,8 +70,8 @@ impl Guard {
             return false;
         }
         let is_lost_source = self.member.is_source_lost && hub == self.member.source;
-        // The operator has passed `--source-lost` to this migration, or to another one whose hub is still down. DPS
-        // would fail to move a device from that hub in any migration.
+        // The operator has passed `--source-lost` to this migration, or to another one whose hub is still closed and not
+        // known to respond. DPS would fail to move a device from that hub in any migration.
         is_lost_source || self.hubs.get(&hub).is_some_and(|known| known.is_lost)
     }
 

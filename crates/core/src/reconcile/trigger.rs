@@ -46,7 +46,8 @@ impl VerifyTrigger {
 
     /// Returns true if the check reads the hubs that DPS leaves in doubt, and its finding is cached, listed and repeated.
     ///
-    /// A migration polls each member many times, and a registry has a far smaller budget than DPS.
+    /// A migration polls each member many times, and a registry has a far smaller budget than DPS. Those polls
+    /// also have their own limit on concurrency, and read hubs only on spare budget.
     pub fn is_full_check(self) -> bool {
         match self {
             Self::Report | Self::Lookup | Self::Background | Self::Reconcile | Self::Revocation => true,
@@ -72,7 +73,7 @@ impl VerifyTrigger {
         }
     }
 
-    /// Returns true if the record of DPS is enough for the answer, so that no unread hub fails the check.
+    /// Returns true if the answer can be what DPS says. The check then does without the hubs that DPS does not name.
     pub fn trusts_dps(self) -> bool {
         match self {
             Self::Lookup => true,
@@ -98,7 +99,7 @@ impl VerifyTrigger {
         }
     }
 
-    /// Returns true if no caller waits. Such a check can wait longer for a hub, and leave a doubt to the next sweep.
+    /// Returns true for routine work. It can wait longer for a hub, and leave doubts and other scopes to a sweep's listings.
     pub fn is_unattended(self) -> bool {
         match self {
             Self::Background => true,

@@ -125,7 +125,7 @@ impl Verifier {
             EnrollmentVerdict::Agrees | EnrollmentVerdict::VerifyRegistration => None,
         };
         // The cache may say that Berth has already pointed this enrollment at the mapped hub. Someone has changed it
-        // since, so enforcing must write again. A member's enrollment belongs to its migration.
+        // since, so enforcing must write again.
         if verdict != EnrollmentVerdict::Agrees && query.mapping.member.is_none() {
             self.term.cache.forget_enrollment(device);
         }
