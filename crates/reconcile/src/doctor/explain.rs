@@ -17,8 +17,8 @@ pub const DELETED_HUB_FIX: &str =
     "if you deleted the hub in Azure, follow \"Delete an emptied hub\" in the manual instead";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum ServiceKind {
-    Dps,
+pub enum ServiceKind<'a> {
+    Dps { scope: &'a str },
     Hub,
     ResourceManager,
 }
@@ -26,7 +26,7 @@ pub enum ServiceKind {
 /// An Azure service and the credential that this node uses for it.
 pub struct Access<'a> {
     pub subject: Subject,
-    pub service: ServiceKind,
+    pub service: ServiceKind<'a>,
     pub host: &'a str,
     pub credential: &'a CredentialRef,
 }
@@ -149,14 +149,16 @@ impl Access<'_> {
 
     fn untested_writes(&self) -> Option<Check> {
         let (subject, message) = match self.service {
-            ServiceKind::Dps => ("all scopes", "a read cannot prove the right to update enrollments"),
+            ServiceKind::Dps { .. } => ("all scopes", "a read cannot prove the right to update enrollments"),
             // ServiceConnect covers both reads and nudges.
             ServiceKind::Hub if self.uses_key() => return None,
             ServiceKind::Hub => ("hubs with tokens", "a read cannot prove the right to nudge devices"),
             ServiceKind::ResourceManager => ("Traffic Manager", "access to profiles was not tested"),
         };
         let fix = match self.service {
-            ServiceKind::Dps => "run a drill, which moves a temporary device; see `berth drill --help`",
+            ServiceKind::Dps { .. } => {
+                "run a drill, which moves a temporary device; see `berth drill --help`"
+            }
             _ => "a drill does not test this, so migrate one test device; see `berth migrate plan --help`",
         };
         Some(Subject(subject.to_owned()).unverified("WRITE_ACCESS", message, fix))
@@ -167,14 +169,12 @@ impl Access<'_> {
     }
 
     fn host_fix(&self) -> String {
-        match (self.service, self.subject.0.split_once(' ')) {
-            (ServiceKind::Dps, Some((_, scope))) => {
+        match self.service {
+            ServiceKind::Dps { scope } => {
                 format!("correct the host: `berth scope update {scope} --service-host HOST`")
             }
-            (ServiceKind::Hub, _) => {
-                format!("compare the hub's name with `{}`", az::LIST_HUBS)
-            }
-            _ => "correct azure.cloud".to_owned(),
+            ServiceKind::Hub => format!("compare the hub's name with `{}`", az::LIST_HUBS),
+            ServiceKind::ResourceManager => "correct azure.cloud".to_owned(),
         }
     }
 
@@ -188,9 +188,9 @@ impl Access<'_> {
             }
         };
         let command = match (self.service, self.uses_key()) {
-            (ServiceKind::Dps, true) => az::show_key("dps", self.host),
+            (ServiceKind::Dps { .. }, true) => az::show_key("dps", self.host),
             (ServiceKind::Hub, true) => az::show_key("hub", self.host),
-            (ServiceKind::Dps, false) => az::show_token("azure-devices-provisioning.net"),
+            (ServiceKind::Dps { .. }, false) => az::show_token("azure-devices-provisioning.net"),
             (ServiceKind::Hub, false) => az::show_token("iothubs.azure.net"),
             (ServiceKind::ResourceManager, _) => az::show_token(self.host),
         };
@@ -199,14 +199,14 @@ impl Access<'_> {
 
     fn rights_fix(&self) -> String {
         let command = match (self.service, self.uses_key()) {
-            (ServiceKind::Dps, true) => {
+            (ServiceKind::Dps { .. }, true) => {
                 let command = az::create_dps_policy(self.host);
                 return format!("run `{command}` ({}), then {}", az::DPS_CAUTION, self.credential_fix());
             }
             (ServiceKind::Hub, true) => {
                 return format!("run `{}`, then {}", az::create_hub_policy(self.host), self.credential_fix());
             }
-            (ServiceKind::Dps, false) => {
+            (ServiceKind::Dps { .. }, false) => {
                 az::assign_role("Device Provisioning Service Data Contributor", "dps", self.host)
             }
             (ServiceKind::Hub, false) => az::assign_role("IoT Hub Data Contributor", "hub", self.host),

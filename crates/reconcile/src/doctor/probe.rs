@@ -60,7 +60,8 @@ impl Prober {
                 format!("change the file or the setting, or run {}", update("--credential-ref REFERENCE"));
             return Ok(single(subject.problem("CREDENTIAL_NOT_ALLOWED", problem, &fix)));
         }
-        let access = Access { subject, service: ServiceKind::Dps, host: host.name(), credential: &reference };
+        let service = ServiceKind::Dps { scope: scope.name.as_str() };
+        let access = Access { subject, service, host: host.name(), credential: &reference };
         let credential = match self.credentials.dps(&reference, &host).await {
             Ok(credential) => credential,
             Err(error) => return Ok(single(access.unusable_credential(&error))),
