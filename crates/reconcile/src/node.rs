@@ -13,6 +13,7 @@ use berth_consensus::directory::Directory;
 use berth_consensus::raft::{Clock, RaftNode};
 use berth_core::{Command, DeviceId, Mapping, Outcome, Proposal, Rejection};
 use futures_util::FutureExt;
+use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
@@ -74,10 +75,9 @@ impl NodeContext {
 
     /// Like [`Self::spawn`], but the task has run up to its first wait when this returns.
     pub(crate) fn spawn_eagerly(&self, name: &'static str, task: impl Future<Output = ()> + Send + 'static) {
-        let panics = self.raft.panics().clone();
-        let mut task = async move { panics.catch(name, task.boxed()).await.unwrap_or_default() }.boxed();
+        let mut task = self.catch_panic(name, task.boxed(), || ());
         if (&mut task).now_or_never().is_none() {
-            self.spawn(name, task);
+            self.track(task);
         }
     }
 
@@ -88,11 +88,23 @@ impl NodeContext {
         task: impl Future<Output = ()> + Send + 'static,
         clean_up: impl FnOnce() + Send + 'static,
     ) {
+        self.track(self.catch_panic(name, task.boxed(), clean_up));
+    }
+
+    fn catch_panic(
+        &self,
+        name: &'static str,
+        task: BoxFuture<'static, ()>,
+        clean_up: impl FnOnce() + Send + 'static,
+    ) -> BoxFuture<'static, ()> {
         let panics = self.raft.panics().clone();
-        let task = task.boxed();
+        async move { panics.catch(name, task).await.unwrap_or_else(clean_up) }.boxed()
+    }
+
+    fn track(&self, task: BoxFuture<'static, ()>) {
         let mut tasks = self.tasks.lock();
         while tasks.try_join_next().is_some() {}
-        tasks.spawn(async move { panics.catch(name, task).await.unwrap_or_else(clean_up) });
+        tasks.spawn(task);
     }
 
     /// Waits until each spawned task has ended.
