@@ -7,7 +7,7 @@ use std::time::Duration;
 use berth_azure::hub::{DeviceStatus, Identity};
 use berth_azure::id::IdScope;
 use berth_azure::{DeviceKey, IfMatch, SharedKey, dps};
-use berth_core::Status;
+use berth_core::{Hub, Status};
 use berth_emulator::{Assignment, Clock, Command};
 use berth_proto::v1;
 use berth_tests::emulator::Devices;
@@ -121,6 +121,16 @@ impl AzureBed {
     async fn group_key(&self) -> SharedKey {
         let attestation = self.dps.group_attestation(&"meters".parse().unwrap()).await.unwrap();
         SharedKey::decode(&attestation.symmetric_key.unwrap().primary.unwrap()).unwrap()
+    }
+
+    /// Empties the budgets of all scopes, and of the registries of `hubs`.
+    pub fn spend_budgets(&self, hubs: &[&Hub]) {
+        let Some(term) = self.node.reconciler().term() else { return };
+        let snapshot = self.node.directory().newest();
+        let scopes = snapshot.topology().scopes().map(|scope| term.azure.dps_gate(scope));
+        for gate in scopes.chain(hubs.iter().map(|hub| term.azure.registry_gate(hub))) {
+            while gate.reserve().is_ok() {}
+        }
     }
 
     pub async fn register_in_group(&self, devices: &[String]) {

@@ -134,15 +134,8 @@ impl Fleet {
 
     /// Empties the budgets of all registries and scopes, as a burst of other calls does.
     fn spend_budgets(&self) {
-        if !self.has(Trait::SpendsBudgets) {
-            return;
-        }
-        let Some(term) = self.bed.node.reconciler().term() else { return };
-        let snapshot = self.bed.node.directory().newest();
-        let scopes = snapshot.topology().scopes().map(|scope| term.azure.dps_gate(scope));
-        let hubs = snapshot.topology().hubs().map(|hub| term.azure.registry_gate(hub));
-        for gate in scopes.chain(hubs) {
-            while gate.reserve().is_ok() {}
+        if self.has(Trait::SpendsBudgets) {
+            self.bed.spend_budgets(&Vec::from_iter(self.bed.node.directory().newest().topology().hubs()));
         }
     }
 }

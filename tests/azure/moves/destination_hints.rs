@@ -39,13 +39,6 @@ impl MigrationTest {
         self.report_member(HubObservation::NotFound).await
     }
 
-    fn spend_dps_budget(&self) {
-        let term = self.bed.node.reconciler().term().unwrap();
-        let snapshot = self.bed.node.directory().newest();
-        let gate = term.azure.dps_gate(snapshot.topology().scopes().next().unwrap());
-        while gate.reserve().is_ok() {}
-    }
-
     async fn arrive(&self) {
         let (dps, registration_id, hub) = (DPS.to_owned(), ID.to_owned(), HUBS[1].to_owned());
         self.bed.run(Command::Place { dps, registration_id, hub }).await;
@@ -81,7 +74,7 @@ async fn spent_budget_is_awaited_like_the_twin() {
     let test = MigrationTest::with_absent_member().await;
     let _hold = test.bed.clock.hold();
     test.arrive().await;
-    test.spend_dps_budget();
+    test.bed.spend_budgets(&[]);
     assert_eq!(test.report_after(0).await, (ReportFinding::Negative, [0.0, 1.0]));
     assert_eq!(test.report_after(1).await, (ReportFinding::Changed, [1.0, 0.0]));
 }
@@ -92,7 +85,7 @@ async fn spent_budget_is_reported_after_the_wait() {
     let _hold = test.bed.clock.hold();
     test.report_after(0).await;
     test.bed.clock.advance(8 * POLL);
-    test.spend_dps_budget();
+    test.bed.spend_budgets(&[]);
     assert_eq!(test.report_after(0).await.0, ReportFinding::NotVerified);
 }
 
