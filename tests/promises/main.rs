@@ -4,5 +4,6 @@
 mod checker;
 mod final_check;
 mod formats;
+mod layers;
 mod manual;
 mod rules;

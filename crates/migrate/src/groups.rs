@@ -1,5 +1,4 @@
-//! Enrollment groups: their devices, the commands that point them, and the groups that undo a move.
+//! Enrollment groups: their devices, and the commands that point them.
 
 pub mod counts;
 pub mod pointing;
-pub mod split;

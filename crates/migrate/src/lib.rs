@@ -16,14 +16,25 @@
 //! later    arrivals/stragglers
 //! ```
 //!
+//! The code uses the terms of the manual, and these:
+//!
+//! | Term | Meaning |
+//! |---|---|
+//! | Hop | One device's way from the hub that it leaves to its destination. A rollback swaps the two. |
+//! | Sign | A cheap hint that a device has moved, such as a row of a hub's query. It only causes a read of DPS. |
+//! | Look | One search for the signs of a migration's devices |
+//! | Turn | A scheduled check of a device without a sign. Between its turns, the device *rests*. |
+//! | Marker | The status reason that a disconnect writes into the identity that it disables |
+//!
 //! The modules are layers, from the bottom to the top:
 //!
 //! | Module | Purpose |
 //! |---|---|
 //! | `members`, `stage` | Read and commit members, and add them to a migration |
 //! | `status` | Why members wait, which quota limits them, and whether a rollback is idle |
-//! | `groups` | Counts the devices of enrollment groups, tells the operator how to point them, and finds those that will undo a move |
+//! | `groups` | Counts the devices of enrollment groups, and tells the operator how to point them |
 //! | `member` | Performs the reads that the state machine requests |
+//! | `split_groups` | Finds the enrollment groups that will undo a move |
 //! | `nudge` | Asks a device to register again. A disconnect leaves a marker in the identity, so any leader can release it. |
 //! | `arrivals` | Follows uninstructed members, stragglers and members without DPS, and checks that canaries connect |
 //! | `omitted` | Counts the devices that the move of a hub or a tenant has omitted |
@@ -72,6 +83,7 @@ mod migrator;
 mod moves;
 mod nudge;
 mod omitted;
+mod split_groups;
 mod stage;
 mod status;
 mod survey;

@@ -10,8 +10,9 @@ pub mod signs;
 use std::sync::Arc;
 use std::time::Duration;
 
-use berth_azure::hub::ConnectionState;
+use berth_azure::hub::{ConnectionState, Twin};
 use berth_core::member_check::{CheckFailure, CheckObservation, MoveState, ObservedEnrollment, PollResult};
+use berth_core::migration::{Canary, Member, Memo};
 use berth_core::reconcile::{NoHubReason, ObservedIdentity, VerifyTrigger, judge_member_enrollment};
 use berth_core::{DeviceId, Epoch, HubNo, ScopeNo, Status};
 use berth_reconcile::{
@@ -19,7 +20,7 @@ use berth_reconcile::{
     QueryResult, RegistrationIds, Term, Verifier, has_destination,
 };
 
-use crate::arrivals::canaries;
+use crate::members::remember;
 
 /// Equals the call timeout. A shorter wait would only repeat the call at the same cost.
 const RESPONSE_WAIT_MAX: Duration = Duration::from_secs(10);
@@ -96,7 +97,7 @@ impl MemberSteps {
             && let Some(member) = mapping.member
             && hub == member.source
         {
-            canaries::sample(&self.term, device, member, &twin).await?;
+            sample_canary(&self.term, device, member, &twin).await?;
         }
         let is_untouched =
             mapping.hub == Some(hub) && mapping.member.is_some_and(|member| !member.is_instructed);
@@ -212,4 +213,13 @@ impl MemberSteps {
             && self.health.is_readable(hub.no)
             && self.term.azure.is_connected(hub, device).await
     }
+}
+
+/// Makes a member a canary if its wave needs one. `twin` is from its source, before the member is redirected.
+async fn sample_canary(term: &Term, device: &DeviceId, member: Member, twin: &Twin) -> QueryResult<()> {
+    if twin.connection_state != Some(ConnectionState::Connected) || twin.may_work_disconnected() {
+        return Ok(());
+    }
+    let canary = Canary { device: device.clone(), has_connected: false };
+    remember(term, member.migration, Memo::Canaries(member.wave, vec![canary])).await
 }

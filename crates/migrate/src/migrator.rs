@@ -20,11 +20,12 @@ use parking_lot::Mutex;
 use crate::arrivals::stragglers::{StragglerChecks, devices_elsewhere};
 use crate::arrivals::without_dps::{follow_members, still_at_target, unseen_moves};
 use crate::driver::Driver;
-use crate::groups::{pointing, split};
+use crate::groups::pointing;
 use crate::member::hubs::{awaited_hubs, returned_source};
 use crate::moves::Moves;
 use crate::omitted::latecomers::latecomers;
 use crate::omitted::left_behind::left_behind;
+use crate::split_groups;
 use crate::status::arrivals::ArrivalHistory;
 use crate::status::idle_rollback::ROLLBACK_IDLE_AFTER;
 use crate::survey::survey_move;
@@ -93,7 +94,10 @@ impl Migrator {
             ),
             ("uninstructed-arrivals", self.task(async |moves| moves.uninstructed.run().await)),
             ("canaries", self.task(async |moves| moves.canaries.run().await)),
-            ("split-groups", self.task(async |moves| split::watch(&moves.leader.term, &moves.groups).await)),
+            (
+                "split-groups",
+                self.task(async |moves| split_groups::watch(&moves.leader.term, &moves.groups).await),
+            ),
         ]
     }
 
@@ -139,7 +143,7 @@ impl Migrator {
         findings.extend(unseen_moves(term, migration));
         findings.extend(latecomers(snapshot, migration, self.reconciler.clock.now_ms()).await);
         findings.extend(pointing::reminder(snapshot.topology(), migration));
-        findings.extend(split::of_retired_members(term, &moves.groups, migration).await);
+        findings.extend(split_groups::of_retired_members(term, &moves.groups, migration).await);
         if migration.is_completing_retired() {
             let text = format!(
                 "the migration ends when its retired devices are redirected; if DPS stays unavailable, `berth migrate complete {}` gives them up",
@@ -162,14 +166,14 @@ impl Migrator {
     /// Returns a warning for each enrollment group that has devices on hubs that it excludes.
     pub async fn group_warnings(&self) -> Vec<Risk> {
         let Some(moves) = self.moves() else { return Vec::new() };
-        split::warnings(&moves.leader.term, &moves.groups).await
+        split_groups::warnings(&moves.leader.term, &moves.groups).await
     }
 
     /// Names the groups that keep a balance from its goal. A follower knows none.
     pub fn split_groups(&self, request: peer::FindSplitGroups) -> BoxFuture<'_, Vec<String>> {
         Box::pin(async move {
             let Some(moves) = self.moves() else { return Vec::new() };
-            split::of_balance(&moves.leader.term, &moves.groups, &request).await
+            split_groups::of_balance(&moves.leader.term, &moves.groups, &request).await
         })
     }
 

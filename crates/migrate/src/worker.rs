@@ -55,7 +55,8 @@ pub async fn move_members(moves: Arc<Moves>) {
         "member-index",
         Task::restartable(shared, |(directory, clock, index)| maintain_index(directory, clock, index)),
     );
-    tasks.spawn("rollback-probes", Task::restartable(Arc::clone(&moves), probe_rollbacks));
+    let probes = async |moves: Arc<Moves>| probe_rollbacks(&moves.leader).await;
+    tasks.spawn("rollback-probes", Task::restartable(Arc::clone(&moves), probes));
     loop {
         // The worker for `None` only reports that members without a scope are blocked.
         for scope in term.directory.newest().topology().scopes().map(|scope| Some(scope.no)).chain([None]) {

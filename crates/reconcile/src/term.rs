@@ -11,7 +11,7 @@ pub mod epoch_cache;
 pub mod group_index;
 pub mod repeats;
 mod rows;
-mod sweep_results;
+pub(crate) mod sweep_results;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Deref;

@@ -7,11 +7,11 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use berth_azure::hub::{ConnectionState, Twin};
-use berth_core::migration::{Canary, Member, Memo, Migration, Phase, too_few_connected};
+use berth_azure::hub::ConnectionState;
+use berth_core::migration::{Canary, Memo, Migration, Phase, too_few_connected};
 use berth_core::risk::{Risk, RiskKind};
 use berth_core::{DeviceId, MigrationNo, Status, WaveNo, counted};
-use berth_reconcile::{FailureCause, HubRefusal, Priority, QueryResult, Term, millis};
+use berth_reconcile::{FailureCause, HubRefusal, Priority, Term, millis};
 use berth_store::machine::Snapshot;
 use futures_util::stream::{self, StreamExt};
 use parking_lot::Mutex;
@@ -46,15 +46,6 @@ pub struct Count {
     pub arrived: u32,
     pub connected: u32,
     pub unconnected: Vec<DeviceId>,
-}
-
-/// Makes a member a canary if its wave needs one. `twin` is from its source, before the member is redirected.
-pub async fn sample(term: &Term, device: &DeviceId, member: Member, twin: &Twin) -> QueryResult<()> {
-    if twin.connection_state != Some(ConnectionState::Connected) || twin.may_work_disconnected() {
-        return Ok(());
-    }
-    let canary = Canary { device: device.clone(), has_connected: false };
-    remember(term, member.migration, Memo::Canaries(member.wave, vec![canary])).await
 }
 
 impl Canaries {

@@ -15,8 +15,6 @@ use berth_io::shell;
 use berth_reconcile::{Leader, feature_level};
 use futures_util::{StreamExt, stream};
 
-use crate::moves::Moves;
-
 const ROLLBACK_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// A later probe would not show the state in which the rollback has found its hubs.
 const ROLLBACK_PROBED_FOR_MS: u64 = 60_000;
@@ -56,8 +54,7 @@ pub async fn probe_hubs(leader: &Leader, no: MigrationNo) -> KnownHubs {
 /// Records which hubs each rollback finds unreadable, if it switches lookups. Never returns.
 ///
 /// Such a hub counts as lost. The members' workers record only for devices with DPS, and only while the rollback lasts.
-pub async fn probe_rollbacks(moves: Arc<Moves>) {
-    let leader = &moves.leader;
+pub async fn probe_rollbacks(leader: &Leader) {
     loop {
         leader.term.clock.idle(ROLLBACK_CHECK_INTERVAL).await;
         let snapshot = leader.term.directory.newest();

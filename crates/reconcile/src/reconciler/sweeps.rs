@@ -13,10 +13,11 @@ use crate::node::budget::millis;
 use crate::sweep::counts::watch_counts;
 use crate::sweep::names::hash;
 use crate::sweep::plan::plan_sweep;
-use crate::sweep::report::{SweepOptions, SweepReport, SweepSlot, SweepState, SweepTarget};
+use crate::sweep::report::{SweepOptions, SweepReport, SweepSlot, SweepState};
 use crate::sweep::run::{Occasion, run_sweep};
 use crate::sweep::silent::watch_silent_targets;
 use crate::sweep::stranded::watch_emptied_hubs;
+use crate::term::sweep_results::SweepTarget;
 
 /// Minimum delay before a new leader's first sweep. The previous leader may have just run one.
 const FIRST_SWEEP_DELAY: Duration = Duration::from_secs(600);

@@ -7,8 +7,8 @@ use berth_core::{
 };
 
 use super::names::ListedNames;
-use super::report::SweepTarget;
 use crate::azure::listing::{EnrollmentRow, IdentityRow};
+use crate::term::sweep_results::SweepTarget;
 
 /// Time that a placed device has to register before its placement is released.
 pub const PLACEMENT_TTL_MS: u64 = 24 * 3_600_000;

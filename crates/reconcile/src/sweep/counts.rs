@@ -11,12 +11,12 @@ use futures_util::FutureExt;
 use futures_util::future::join_all;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 
-use super::report::SweepTarget;
 use super::run::{Occasion, SweepRun, run_early_sweep};
 use crate::azure::gate::Priority;
 use crate::leader::Leader;
 use crate::node::directory::count_mappings;
 use crate::term::Term;
+use crate::term::sweep_results::SweepTarget;
 
 const COUNT_INTERVAL: Duration = Duration::from_mins(5);
 /// A sweep starts when one in this many of the rows that it will list has changed. It then costs about one call for each.

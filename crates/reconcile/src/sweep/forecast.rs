@@ -2,7 +2,8 @@
 //!
 //! A listing does not state its length, so the estimate rests on the directory's device counts.
 
-use super::report::{SweepPlan, SweepTarget};
+use super::report::SweepPlan;
+use crate::term::sweep_results::SweepTarget;
 
 /// The counts are of no use once Azure exceeds them by more than one in this many devices.
 const EXCESS_ONE_IN: u64 = 10;

@@ -1,27 +1,14 @@
 //! Remembers what sweeps could not read, so that an empty drift list is not taken for agreement.
 
-use std::collections::{BTreeMap, BTreeSet};
-
 use berth_core::risk::{Risk, RiskKind};
 use berth_core::{Topology, counted};
 
-use super::report::SweepTarget;
 use crate::outcome::FailureCause;
 use crate::term::Term;
+use crate::term::sweep_results::{Gaps, SweepTarget};
 
 /// The remaining warnings are only counted.
 const WARNINGS_MAX: usize = 16;
-
-#[derive(Default, Clone)]
-pub(crate) struct Gaps {
-    /// The reason why each listing was not compared.
-    pub(super) skipped: BTreeMap<SweepTarget, String>,
-    /// The skipped targets that a sweep has given up early, because they answered no page.
-    pub(super) silent: BTreeSet<SweepTarget>,
-    pub(super) malformed_rows: BTreeMap<SweepTarget, u64>,
-    /// The number of devices whose check has failed, and the first cause.
-    unread: Option<(u64, String)>,
-}
 
 impl Gaps {
     pub(super) fn add_unverified(&mut self, term: &Term, cause: &FailureCause, problem: &str) {

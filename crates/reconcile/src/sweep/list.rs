@@ -12,7 +12,6 @@ use super::compare::{
     Suspect, compare_enrolled_hub, compare_enrollment, compare_identity, compare_registration,
 };
 use super::names::hash;
-use super::report::SweepTarget;
 use super::run::{Occasion, SweepError, SweepRun, damaged};
 use crate::azure::gate::Priority;
 use crate::azure::listing::{EnrollmentRow, GroupRow, Listing};
@@ -21,6 +20,7 @@ use crate::ids::pass::EnrollmentPass;
 use crate::outcome::FailureCause;
 use crate::term::drift::list::DriftAspect;
 use crate::term::enrolled_ids::EnrolledIds;
+use crate::term::sweep_results::SweepTarget;
 
 /// Number of suspects at which the listing pauses to verify them.
 const SUSPECTS_MAX: usize = 1_000;

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use berth_core::{HubNo, ScopeNo};
 use xxhash_rust::xxh3::Xxh3;
 
-use super::report::SweepTarget;
+use crate::term::sweep_results::SweepTarget;
 
 /// Maximum hashes in memory (64 MiB). Any single target fits: Azure allows 1,000,000 devices per hub, and as
 /// many enrollments and registrations per DPS instance.

@@ -3,9 +3,10 @@
 use berth_core::Hub;
 use berth_store::machine::Snapshot;
 
-use super::report::{SweepOptions, SweepPlan, SweepTarget};
+use super::report::{SweepOptions, SweepPlan};
 use crate::azure::listing::EXPECTED_PAGE_ROWS;
 use crate::node::budget::Quotas;
+use crate::term::sweep_results::SweepTarget;
 
 /// Returns a sweep's targets, with costs estimated from the directory's device counts.
 ///

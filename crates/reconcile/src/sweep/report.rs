@@ -7,15 +7,10 @@ use berth_core::{HubName, HubNo, RequestId, ScopeName, ScopeNo};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 
+use crate::term::sweep_results::SweepTarget;
+
 /// Maximum number of problems in a report.
 const PROBLEMS_MAX: usize = 32;
-
-/// A DPS instance or hub that a sweep lists.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum SweepTarget {
-    Scope(ScopeNo),
-    Hub(HubNo),
-}
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum SweepState {

@@ -5,10 +5,11 @@ use std::collections::BTreeMap;
 use berth_core::reconcile::event_after_restore;
 use berth_core::{Command, EvidenceSource, MemberUpdate, MigrationAction, MigrationStep, Scope};
 
-use super::report::{SweepPlan, SweepTarget};
+use super::report::SweepPlan;
 use super::run::{SweepError, SweepRun, damaged};
 use crate::azure::gate::Priority;
 use crate::azure::listing::EnrollmentRow;
+use crate::term::sweep_results::SweepTarget;
 
 impl SweepRun {
     /// Lists the enrollments of the scopes in `plans` again. This must follow the comparison, which records arrivals.

@@ -13,12 +13,9 @@ use parking_lot::Mutex;
 use super::awaited::Awaited;
 use super::compare::{Suspect, compare_unlisted};
 use super::forecast::Forecast;
-use super::gaps::Gaps;
 use super::names::{HASHES_MAX, ListedNames, hash};
 use super::plan::plan_sweep;
-use super::report::{
-    SweepControl, SweepOptions, SweepPhase, SweepPlan, SweepReport, SweepState, SweepTarget,
-};
+use super::report::{SweepControl, SweepOptions, SweepPhase, SweepPlan, SweepReport, SweepState};
 use super::stragglers::Stragglers;
 use super::unknown::UnknownEnrollments;
 use crate::enrollments::Enrollments;
@@ -26,6 +23,7 @@ use crate::ids::RegistrationIds;
 use crate::leader::Leader;
 use crate::node::directory::{STEP_DEVICES, feature_level};
 use crate::term::Term;
+use crate::term::sweep_results::{Gaps, SweepTarget};
 use crate::verify::Verifier;
 
 /// Maximum concurrent listings. Each target has its own budget.

@@ -3,9 +3,10 @@
 use std::time::Duration;
 
 use super::plan::plan_sweep;
-use super::report::{SweepOptions, SweepTarget};
+use super::report::SweepOptions;
 use super::run::{Occasion, run_early_sweep};
 use crate::leader::Leader;
+use crate::term::sweep_results::SweepTarget;
 
 const RETRY_INTERVAL: Duration = Duration::from_mins(10);
 

@@ -11,11 +11,11 @@ use berth_store::machine::Snapshot;
 
 use super::compare::Suspect;
 use super::names::ListedNames;
-use super::report::SweepTarget;
 use super::run::SweepRun;
 use crate::node::directory::{directory_side, is_awaited_at, served_scope};
 use crate::outcome::{Finding, Verification};
 use crate::term::drift::list::{DRIFTS_MAX, DriftAspect, DriftKey};
+use crate::term::sweep_results::SweepTarget;
 
 /// A sweep reads this many stragglers all the same, because a hub's listing can lag behind an arrival.
 const READS_MAX: usize = 10;

@@ -16,7 +16,7 @@ use berth_store::machine::Snapshot;
 
 use super::add::Addition;
 use super::compare::Suspect;
-use super::report::{SweepState, SweepTarget};
+use super::report::SweepState;
 use super::run::{Occasion, SweepError, SweepRun, damaged, run_early_sweep};
 use crate::azure::gate::Priority;
 use crate::azure::listing::EnrollmentRow;
@@ -24,6 +24,7 @@ use crate::leader::Leader;
 use crate::node::directory::{directory_side, feature_level};
 use crate::term::Term;
 use crate::term::drift::list::DriftAspect;
+use crate::term::sweep_results::SweepTarget;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Each leader searches again until this long after a move has ended.

@@ -10,10 +10,11 @@ use berth_core::{DeviceId, EvidenceSource, Revision};
 
 use super::compare::expected_listings;
 use super::names::{ListedNames, hash};
-use super::report::{SweepPlan, SweepTarget};
+use super::report::SweepPlan;
 use super::run::{SweepError, SweepRun, damaged};
 use crate::azure::gate::Priority;
 use crate::node::directory::{STEP_DEVICES, dps_address, is_in_transit};
+use crate::term::sweep_results::SweepTarget;
 
 /// A listing is suspicious if it lacks more than this many devices and more than [`MISSING_PERCENT_MAX`].
 const MISSING_MAX: u64 = 100;

@@ -15,10 +15,11 @@ use berth_core::{
 use berth_store::machine::Snapshot;
 
 use super::compare::Suspect;
-use super::report::{SweepPhase, SweepTarget};
+use super::report::SweepPhase;
 use super::run::{Occasion, SweepError, SweepRun};
 use crate::azure::listing::{EnrollmentRow, IdentityRow};
 use crate::ids::UNKNOWN_IDS_MAX;
+use crate::term::sweep_results::SweepTarget;
 
 /// Twice Azure's limit for one DPS instance.
 const ENROLLMENTS_MAX: usize = 2_000_000;

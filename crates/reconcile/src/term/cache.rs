@@ -14,7 +14,6 @@ use crate::azure::api::RegistrationRecord;
 use crate::node::budget::millis;
 use crate::outcome::{Finding, Proof, Verification};
 use crate::term::epoch_cache::EpochCache;
-use crate::verify::destination::TwinWait;
 
 const ENROLLMENT_TTL_MS: u64 = 24 * 3_600_000;
 /// This is shorter, because an operator may fix the cause.
@@ -62,6 +61,15 @@ pub struct DeviceCache {
     /// The records that came with the enrollments of evacuated devices, each with the device's destination.
     embedded: Mutex<EpochCache<DeviceId, (HubNo, RegistrationRecord)>>,
     twin_waits: Mutex<EpochCache<DeviceId, TwinWait>>,
+}
+
+/// A report's wait for the twin of a moving member; see `verify/destination`. Times are Unix milliseconds.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct TwinWait {
+    /// A read of DPS at the first report would have been cached until then.
+    pub(crate) until_ms: u64,
+    /// `None` once the twin exists, or cannot be read.
+    pub(crate) next_read_ms: Option<u64>,
 }
 
 impl DeviceCache {

@@ -5,8 +5,6 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use berth_core::reconcile::DriftClass;
 use berth_core::{HubNo, MigrationNo, ScopeNo};
 
-use crate::sweep::gaps::Gaps;
-
 /// About 30 MiB. At this size the leader starts again, which also drops the entries of changed devices.
 const LEFTOVERS_MAX: usize = 1_500_000;
 
@@ -39,4 +37,23 @@ impl SweepResults {
         }
         self.leftovers.insert(hash, class);
     }
+}
+
+/// A DPS instance or hub that a sweep lists.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub enum SweepTarget {
+    Scope(ScopeNo),
+    Hub(HubNo),
+}
+
+/// What the last sweeps could not read.
+#[derive(Default, Clone)]
+pub(crate) struct Gaps {
+    /// The reason why each listing was not compared.
+    pub(crate) skipped: BTreeMap<SweepTarget, String>,
+    /// The skipped targets that a sweep has given up early, because they answered no page.
+    pub(crate) silent: BTreeSet<SweepTarget>,
+    pub(crate) malformed_rows: BTreeMap<SweepTarget, u64>,
+    /// The number of devices whose check has failed, and the first cause.
+    pub(crate) unread: Option<(u64, String)>,
 }

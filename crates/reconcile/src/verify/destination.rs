@@ -10,6 +10,7 @@ use berth_core::{DeviceId, Epoch, Hub};
 
 use super::Verifier;
 use crate::outcome::{Finding, Verification};
+use crate::term::cache::TwinWait;
 
 /// The time between two reads of a twin.
 const READ_INTERVAL_MS: u64 = 250;
@@ -17,15 +18,6 @@ const READ_INTERVAL_MS: u64 = 250;
 const READ_TIMEOUT: Duration = Duration::from_millis(500);
 /// An assignment can end during a read that takes this long, so a slow DPS is read at once.
 const SLOW_DPS: Duration = Duration::from_millis(600);
-
-/// The wait of one absence. Times are Unix milliseconds.
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct TwinWait {
-    /// A read of DPS at the first report would have been cached until then.
-    until_ms: u64,
-    /// `None` once the twin exists, or cannot be read.
-    next_read_ms: Option<u64>,
-}
 
 impl TwinWait {
     /// Returns `None` after the wait's end, and if the clock has jumped back.
