@@ -31,6 +31,7 @@ impl Verifier {
         let presences = self
             .read_presences(query, |hub| match case.identities.get(&hub) {
                 Some(_) => has_copy(&hub),
+                // Each lookup of a device without a record would otherwise read a twin at every linked hub.
                 None => !query.trigger.trusts_dps(),
             })
             .await?;

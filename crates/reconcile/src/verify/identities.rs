@@ -185,6 +185,8 @@ impl Verifier {
         };
         let is_report = case.trigger.follows_hub_miss();
         let result = match case.mapping {
+            // A hub also answers "not found" for a disabled device. So the report can replace an unreadable registry only
+            // for an assigned device. Otherwise apps would wait for a revoked one as if it were registering.
             Some(mapping) if is_report && is_mapped && mapping.status == Status::Assigned => {
                 self.read_reported_hub(hub, case.device, mapping).await
             }
