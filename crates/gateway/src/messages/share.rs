@@ -18,7 +18,7 @@ use crate::fair_share::{FairShare, SharePermit};
 const FACTOR: usize = 1;
 /// A message waits for a slot this many times. That lets a broadcast outlast a short pause of its hubs.
 const WAITS_MAX: u32 = 5;
-/// The length of one wait. No other follows if the destination holds half of the link by then. Its waiting messages have
+/// The length of one wait. No other follows if the destination blocks the link by then. Its waiting messages have
 /// taken the rest of the credit, so a hub that hangs would otherwise block the link through all waits.
 pub(super) const SHORT_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -45,6 +45,8 @@ struct Link {
     free: Arc<Semaphore>,
     released: Arc<Notify>,
     shares: HashMap<Destination, ShareEntry>,
+    /// The number of messages that have given their slot back.
+    settled: u64,
 }
 
 #[derive(Debug)]
@@ -88,10 +90,11 @@ impl CreditShares {
             slot.permit = share.slots.try_acquire();
         } else {
             let mut wait = pin!(share.wait_for_slot());
-            // Beside slow sends, a hub that hangs reaches half of the link only after the first second.
             for _ in 0..WAITS_MAX {
+                let settled = self.links.lock().get(&link).map_or(0, |link| link.settled);
                 slot.permit = timeout(SHORT_TIMEOUT, &mut wait).await.ok();
-                if slot.permit.is_some() || self.holds_half(link, &slot.destination) {
+                let is_stalled = share.is_stalled.load(Ordering::Relaxed);
+                if slot.permit.is_some() || is_stalled || self.blocks_link(link, &slot.destination, settled) {
                     break;
                 }
             }
@@ -106,20 +109,26 @@ impl CreditShares {
         entry.is_some_and(|entry| entry.share.is_stalled.load(Ordering::Relaxed))
     }
 
-    /// All messages for moving devices count together.
-    fn holds_half(&self, link: u64, destination: &Destination) -> bool {
+    /// Returns true if the destination has half of the link's slots. All messages for moving devices count together.
+    ///
+    /// Beside slow sends, a hub that hangs needs seconds to get that many, and its waiting messages take the link's credit
+    /// meanwhile. So three quarters of the credit also count, unless nothing was settled: then all hubs have paused.
+    fn blocks_link(&self, link: u64, destination: &Destination, settled_before: u64) -> bool {
         let links = self.links.lock();
-        let shares = links.get(&link).into_iter().flat_map(|link| &link.shares);
-        let own = shares.filter(|(other, _)| other.hub() == destination.hub());
-        2 * own.map(|(_, entry)| entry.share.slots.held()).sum::<usize>() >= self.link_credit
+        let Some(link) = links.get(&link) else { return false };
+        let own = || link.shares.iter().filter(|(other, _)| other.hub() == destination.hub());
+        let slots: usize = own().map(|(_, entry)| entry.share.slots.held()).sum();
+        let credit: usize = own().map(|(_, entry)| entry.messages).sum();
+        2 * slots >= self.link_credit || (4 * credit >= 3 * self.link_credit && link.settled > settled_before)
     }
 
     fn register(&self, link: u64, destination: Destination) -> (Slot<'_>, Arc<Share>) {
         let mut links = self.links.lock();
-        let Link { free, released, shares } = links.entry(link).or_insert_with(|| Link {
+        let Link { free, released, shares, .. } = links.entry(link).or_insert_with(|| Link {
             free: Arc::new(Semaphore::new(self.link_credit)),
             released: Arc::default(),
             shares: HashMap::new(),
+            settled: 0,
         });
         let entry = shares.entry(destination.clone()).or_insert_with(|| {
             let share = Share {
@@ -156,9 +165,10 @@ impl Slot<'_> {
 
 impl Drop for Slot<'_> {
     fn drop(&mut self) {
-        self.permit = None;
+        let had_slot = self.permit.take().is_some();
         let mut links = self.owner.links.lock();
         let Some(link) = links.get_mut(&self.link) else { return };
+        link.settled += u64::from(had_slot);
         link.released.notify_waiters();
         let Some(entry) = link.shares.get_mut(&self.destination) else { return };
         entry.messages -= 1;
@@ -193,7 +203,8 @@ impl fmt::Display for Destination {
 
 #[cfg(test)]
 mod tests {
-    use futures_util::FutureExt as _;
+    use futures_util::stream::FuturesUnordered;
+    use futures_util::{FutureExt as _, StreamExt as _};
 
     use super::*;
 
@@ -211,18 +222,31 @@ mod tests {
         assert!(shares.links.lock().is_empty());
     }
 
-    #[tokio::test]
-    async fn wait_ends_once_its_hub_holds_half_of_the_link() {
-        let shares = CreditShares::new(4);
+    /// Fills a link of 16 with 13 messages for one hub. Returns how many of them the first wait has rejected.
+    async fn rejected_after_one_wait(is_other_hub_answering: bool) -> usize {
+        let shares = CreditShares::new(16);
         let acquire = |hub: &str| shares.acquire(1, Destination::Hub(hub.into()));
-        let healthy = [acquire("b").await, acquire("c").await];
-        let _stuck = acquire("a").await;
-        let (mut first, mut second) = (pin!(acquire("a")), pin!(acquire("a")));
-        let both = async { tokio::join!(&mut first, &mut second) };
-        assert!(timeout(SHORT_TIMEOUT * 3 / 2, both).await.is_err());
-        drop(healthy);
-        let _half = first.await.unwrap();
-        tokio::time::sleep(SHORT_TIMEOUT).await;
-        assert!(matches!(second.now_or_never(), Some(None)));
+        let mut others = vec![acquire("b").await, acquire("b").await, acquire("b").await];
+        let mut messages = FuturesUnordered::from_iter((0..13).map(|_| acquire("a")));
+        let mut results = Vec::new();
+        for time in [SHORT_TIMEOUT / 10, SHORT_TIMEOUT * 14 / 10] {
+            while let Ok(Some(result)) = timeout(time, messages.next()).await {
+                results.push(result);
+            }
+            if is_other_hub_answering {
+                others.truncate(2);
+            }
+        }
+        results.iter().filter(|result| result.is_none()).count()
+    }
+
+    #[tokio::test]
+    async fn hub_that_fills_the_link_beside_a_working_one_gets_one_wait() {
+        assert_eq!(rejected_after_one_wait(true).await, 6);
+    }
+
+    #[tokio::test]
+    async fn uneven_broadcast_outlasts_a_pause_of_all_hubs() {
+        assert_eq!(rejected_after_one_wait(false).await, 0);
     }
 }
