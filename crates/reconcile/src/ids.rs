@@ -131,7 +131,6 @@ impl RegistrationIds {
     /// Returns the ID that was read last, with the result.
     pub(crate) async fn read_registration(
         &self,
-
         scope: &Scope,
         device: &DeviceId,
         id: Option<&RegistrationId>,
@@ -167,7 +166,13 @@ impl RegistrationIds {
             _ => return Ok(first),
         };
         let scanned_id = self.find_registration(scope, device, freshness).await?;
-        if scanned_id == first.0 { Ok(first) } else { read(scanned_id).await }
+        // A device that has just lost its ID to another spelling has no other. Its operator needs the record's device ID.
+        let names_other_spelling = matches!(&first.1, ObservedRegistration::Assigned { device: named, .. }
+            if named.as_str().eq_ignore_ascii_case(device.as_str()));
+        if scanned_id == first.0 || (scanned_id.is_none() && names_other_spelling) {
+            return Ok(first);
+        }
+        read(scanned_id).await
     }
 
     /// Takes `id` from a device whose ID differs only in letter case from the one that the record of `id` names.

@@ -38,6 +38,18 @@ async fn import_in_another_letter_case_gives_way_to_members_of_a_group() {
 }
 
 #[tokio::test]
+async fn check_names_the_other_letter_case_before_any_sweep() {
+    let bed = AzureBed::realistic().await;
+    bed.seed("unit-", A, 1).await;
+    bed.assign("UNIT-", A, 1).await;
+    for _ in 0..2 {
+        let (_, output) = bed.try_berth("reconcile device UNIT-000000").await;
+        assert!(output.contains("`unit-000000`") && output.contains("keep the enrollment"), "{output}");
+    }
+    bed.stop().await;
+}
+
+#[tokio::test]
 async fn rejected_nudge_shows_its_method_and_status() {
     let bed = AzureBed::with_individuals(1).await;
     bed.connect("unit-000000", A).await;

@@ -194,7 +194,9 @@ impl Verifier {
             && let Some(mapping) = self.term.mapping(device)?.filter(|mapping| mapping.epoch == epoch)
             && self.ids.known_registration(query.scope.no, device, Some(&mapping)).is_none()
         {
-            return self.compare_with_hubs(device, &mapping, check).await;
+            let verification = self.compare_with_hubs(device, &mapping, check).await?;
+            self.note_rival(device, &registration);
+            return Ok(verification);
         }
         // An app looks up a device that the hook has just placed. At a first registration, DPS creates the identity, so
         // its record confirms the placement without a read of the registry, whose budget is small.
@@ -281,14 +283,17 @@ impl Verifier {
             self.await_late_record(query, check, &mut verification);
         }
         let verification = self.record_finding(query, epoch, verification);
-        // The registration names another device ID, which the judge lists as a duplicate. The operator needs that ID to
-        // remove the wrong mapping.
-        if let ObservedRegistration::Assigned { device: named, .. } = &registration
+        self.note_rival(device, &registration);
+        Ok(Verification { proof, ..verification })
+    }
+
+    /// Adds the other device ID that a registration names to the drift entry. The operator needs it to remove the wrong mapping.
+    fn note_rival(&self, device: &DeviceId, registration: &ObservedRegistration) {
+        if let ObservedRegistration::Assigned { device: named, .. } = registration
             && named != device
         {
             self.term.drifts.set_rival(device, named);
         }
-        Ok(Verification { proof, ..verification })
     }
 
     /// Reads the device's registration, unless a kept one still serves.

@@ -116,7 +116,8 @@ impl Api {
 /// A device that was imported in another letter case loses its registration ID to the real one, and is then missing.
 /// The advice for a missing device would make the operator delete the real device's enrollment.
 fn rival(snapshot: &Snapshot, device: &DeviceId, mapping: &Mapping, entry: &DriftEntry) -> Option<DeviceId> {
-    if entry.drift.class != DriftClass::Missing || mapping.registration != Registration::None {
+    let has_lost_id = entry.drift.class == DriftClass::Missing && mapping.registration == Registration::None;
+    if entry.rival.is_some() || !has_lost_id {
         return entry.rival.clone();
     }
     let holders = snapshot.registered(&RegistrationId::parse(device.as_str()).ok()?, mapping.scope).ok()?;

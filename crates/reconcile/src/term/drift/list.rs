@@ -85,9 +85,14 @@ impl DriftList {
     ) {
         let key = (device.clone(), aspect);
         let (mut age, mut since_ms) = (self.next, now_ms);
+        let mut rival = None;
         match self.take(&key) {
             Some((previous_age, previous)) if previous.drift.class == drift.class => {
                 (age, since_ms) = (previous_age, previous.since_ms);
+                // A device that has lost its registration ID to its rival gets no further read of DPS to show that.
+                if drift.class == DriftClass::Missing {
+                    rival = previous.rival;
+                }
             }
             _ => self.next += 1,
         }
@@ -105,7 +110,7 @@ impl DriftList {
             mapped,
             scope,
             registration: None,
-            rival: None,
+            rival,
             is_connected: false,
             is_second: false,
             since_ms,
