@@ -181,6 +181,8 @@ class Templates(unittest.TestCase):
         dashboard = (source / "dashboard.json").read_text()
         self.assertEqual(manifests["ConfigMap", "berth-dashboard"]["data"]["berth.json"], dashboard)
         scraped = yaml.safe_load((source / "prometheus.yaml").read_text())["scrape_configs"]
+        # An agent runs in the app's pod, which is not part of the chart.
+        scraped = [job for job in scraped if job["job_name"] != "berth-agent"]
         for monitor, job in zip(("berth-node", "berth-gateway"), scraped, strict=True):
             steps = manifests["PodMonitor", monitor]["spec"]["podMetricsEndpoints"][0]["relabelings"]
             labels = {step["targetLabel"]: step.get("replacement") for step in steps}

@@ -1,4 +1,4 @@
-//! Runs deploy/monitoring in a real Prometheus that scrapes three nodes and a gateway.
+//! Runs deploy/monitoring in a real Prometheus that scrapes three nodes, a gateway and an agent.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -51,10 +51,25 @@ fn start_gateway(host: IpAddr, dir: &Path) -> KillOnDrop {
     )
 }
 
+/// The agent only shows its client certificate. It cannot call these nodes, which have no TLS.
+fn start_agent(host: IpAddr, dir: &Path) -> KillOnDrop {
+    let berth = |line: &str| {
+        let mut command = Command::new(binary());
+        command.args(line.split(' ')).current_dir(dir);
+        command
+    };
+    assert!(berth("certs create certs --client app").output().unwrap().status.success());
+    let line = format!("agent --listen {host}:7450 --endpoints {host}:7400 --tls certs/app");
+    KillOnDrop(berth(&line).spawn().unwrap())
+}
+
 /// Uses the example configuration with other addresses and shorter intervals.
 fn start_prometheus(cluster: &Cluster, host: IpAddr, dir: &Path) -> KillOnDrop {
     let example = include_str!("../../../../deploy/monitoring/prometheus.yaml");
-    let mut config = example.replace("15s", "1s").replace("gateway.example.net", &host.to_string());
+    let mut config = example.replace("15s", "1s");
+    for name in ["127.0.0.1", "gateway.example.net"] {
+        config = config.replace(name, &host.to_string());
+    }
     for node in cluster.nodes() {
         config = config.replace(&format!("{}.example.net:7402", node.name), &node.http.to_string());
     }
@@ -90,7 +105,11 @@ async fn dashboard_and_rules_work_in_prometheus() {
     let extra_config = format!("[backup]\nto = {:?}\n", dir.path().join("backups"));
     let cluster = Cluster::start(binary(), 3, ClusterOptions { extra_config, ..ClusterOptions::default() });
     let host = cluster.nodes()[0].http.ip();
-    let _processes = [start_prometheus(&cluster, host, dir.path()), start_gateway(host, dir.path())];
+    let _processes = [
+        start_prometheus(&cluster, host, dir.path()),
+        start_gateway(host, dir.path()),
+        start_agent(host, dir.path()),
+    ];
     cluster.wait_all_ready().await;
     // Labelled metrics appear with their first sample.
     run(&cluster, "reconcile sweep --watch");
