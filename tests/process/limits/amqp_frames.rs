@@ -106,8 +106,8 @@ async fn bad_input_ends_only_its_own_connection() {
     send().await.unwrap();
     let before = gateway.peak_mib();
 
-    let (login, mut cases) = (frames::login(&gateway.token), frames::violations(&gateway.token));
-    cases.push(("no link credit", [login.clone(), frames::send(1, "unknown", b"").repeat(20)].concat()));
+    let login = frames::login(&gateway.token);
+    let cases = frames::violations(&gateway.token);
     let mut blocked = gateway.connect().await;
     flood(&mut blocked, &gateway.token).await;
     for _ in 0..rounds() {

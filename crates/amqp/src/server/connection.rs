@@ -333,6 +333,12 @@ impl Connection {
 
     fn start_send(&mut self, assembly: &Assembly) -> Result<(), Refusal> {
         self.check_grant()?;
+        // Python's SDK grants itself credit when it has none. Closing the connection for that would fail all of its
+        // unsettled messages, including those that a hub has queued.
+        if !assembly.has_credit {
+            let text = "the message was not queued: its link has too many unsettled messages; retry later";
+            return Err(Refusal::new(Condition::Throttled, text));
+        }
         let (message, bytes) = assembly.decode()?;
         let to = message.to()?;
         let reservation = self.server.reserve(bytes)?;

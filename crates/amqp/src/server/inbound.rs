@@ -32,6 +32,7 @@ pub(super) struct Receipt {
 /// The frames of one delivery.
 pub(super) struct Assembly {
     pub receipt: Receipt,
+    pub has_credit: bool,
     content: Vec<u8>,
     bytes: usize,
     frames: usize,
@@ -127,12 +128,12 @@ impl Inbound {
 
     fn start(&mut self, key: LinkKey, transfer: &Transfer) -> Result<Assembly> {
         let delivery_id = transfer.delivery_id.ok_or(ConnectionError::Protocol("a delivery has no ID"))?;
-        self.credit =
-            self.credit.checked_sub(1).ok_or(ConnectionError::Protocol("a transfer has no link credit"))?;
+        let has_credit = self.credit > 0;
+        self.credit = self.credit.saturating_sub(1);
         self.delivery_count = self.delivery_count.wrapping_add(1);
         self.unsettled += 1;
         let receipt = Receipt { key, link_id: self.id, delivery_id, presettled: false };
-        Ok(Assembly { receipt, content: Vec::new(), bytes: 0, frames: 0 })
+        Ok(Assembly { receipt, has_credit, content: Vec::new(), bytes: 0, frames: 0 })
     }
 
     pub fn settle(&mut self, receipt: Receipt, refusal: Option<Refusal>, output: &mut Output) -> Result {

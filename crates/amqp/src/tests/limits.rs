@@ -8,8 +8,7 @@ use super::*;
 async fn violation_ends_only_its_own_connection() {
     let server = server();
     let mut bystander = Peer::login(&server, "valid").await;
-    let ignored_credit = ("no link credit", [login("valid"), send(1, "a", b"").repeat(257)].concat());
-    for (expected, input) in violations("valid").into_iter().chain([ignored_credit]) {
+    for (expected, input) in violations("valid") {
         let mut peer = Peer::new(&server);
         let responses = peer.exchange(&input).await;
         assert!(matches!(responses.0.last(), Some((Performative::Close(_), _))), "{expected}");
@@ -20,6 +19,20 @@ async fn violation_ends_only_its_own_connection() {
     bystander.exchange(&send(1, "a", b"")).await;
     bystander.handler.accept(0);
     assert_eq!(bystander.exchange(&[]).await.outcomes(), [(1, None)]);
+}
+
+#[tokio::test]
+async fn message_beyond_the_credit_is_throttled_and_the_link_goes_on() {
+    let server = Server::new(Limits { link_credit: 2, ..Limits::default() });
+    let mut peer = Peer::login(&server, "valid").await;
+    let responses = peer.exchange(&[1, 2, 3].map(|id| send(id, "a", b"")).concat()).await;
+    assert_eq!(responses.outcomes(), [(3, Some(Condition::Throttled))]);
+    assert_eq!(peer.handler.sends.lock().len(), 2);
+
+    peer.handler.accept(0);
+    let responses = peer.exchange(&[]).await;
+    assert_eq!((responses.outcomes(), responses.credit()), (vec![(1, None)], Some(1)));
+    assert_eq!(peer.exchange(&send(4, "a", b"")).await.outcomes(), []);
 }
 
 #[tokio::test]
