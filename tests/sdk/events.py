@@ -146,7 +146,8 @@ class Events(unittest.TestCase):
         before = self.count_reads()
         self.events.send_message(event("DeviceDeleted", DEVICES[0], self.old))
         self.drain()
-        self.wait_until(lambda: self.berth("device", "get", DEVICES[0])["status"] == "UNASSIGNED")
+        # An election would drop the leader's second reading, so the event must stay in the queue until then.
+        self.assertEqual(self.berth("device", "get", DEVICES[0])["status"], "UNASSIGNED")
         self.assertEqual(self.count_reads() - before, 2)
 
     def test_event_outlasts_a_failure_of_dps(self) -> None:

@@ -23,6 +23,8 @@ CREATED = "Microsoft.Devices.DeviceCreated"
 DELETED = "Microsoft.Devices.DeviceDeleted"
 # An event can precede DPS's record, so a result that contradicts it gets this many attempts.
 EARLY_ATTEMPTS = 4
+# Berth never retires some missing devices, such as one that an operator expects. Their deletions get this many attempts.
+MISSING_ATTEMPTS = 8
 # A move deletes the old identity up to 5 s before DPS shows the new hub. After this delay, one reading shows the move.
 DELETION_DELAY_SECONDS = 6
 
@@ -63,6 +65,8 @@ def is_known(device: str, hub: str, is_created: bool) -> bool:
         if error.code in (400, 404):
             return False
         raise
+    if mapping["status"] == "UNASSIGNED":
+        return not is_created
     return mapping["status"] == "ASSIGNED" and str(mapping["hub"]).startswith(f"{hub}.") == is_created
 
 
@@ -79,9 +83,9 @@ def reconcile(device: str, hub: str, is_created: bool, attempt: int) -> bool:
         return not is_created or attempt >= EARLY_ATTEMPTS
     if result["finding"] in ("NOT_VERIFIED", "STALE") or result["negative"] == "ENROLLING":
         return False
-    # Berth takes a second reading by itself, and then retires the device or follows its move.
+    # The leader takes a second reading by itself, but an election drops that. So the message awaits the new mapping.
     if result["negative"] == "MISSING" and not is_created:
-        return True
+        return attempt >= MISSING_ATTEMPTS
     if result["mapping"] is None and result["problem"] and attempt >= EARLY_ATTEMPTS:
         logging.warning("Berth has not added %r: %s", device, result["problem"])
     mapping = result["mapping"] or {}
