@@ -94,7 +94,7 @@ pub use node::budget::{BudgetKey, GRANT_TTL, Quotas, Rate, ReportRank, Reporter,
 pub use node::config::{AzureConfig, LiveHubCredentials};
 pub use node::directory::{
     count_mappings, directory_side, dps_address, feature_level, fold_devices, has_destination, has_dps,
-    is_in_transit, missing_dps_reason, served_scope, stranded_by,
+    is_in_transit, missing_dps_reason, served_scope,
 };
 pub use node::hook_secrets::load_secrets as load_hook_secrets;
 pub use node::metrics::ReconcileMetrics;

@@ -1,6 +1,6 @@
 //! The health of the hubs that a migration depends on.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -33,8 +33,12 @@ pub async fn probe_hubs(leader: &Leader, no: MigrationNo) -> KnownHubs {
             .filter(|hub| snapshot.migrations().is_declared_lost(topology, hub, Some(migration)));
         numbers.extend(lost.map(|hub| hub.no));
     }
-    let hubs = Vec::from_iter(numbers.into_iter().filter_map(|no| topology.hub(no)));
     let is_starting = migration.head.unreadable_hubs.is_none() && feature_level(&snapshot) >= levels::MEMOS;
+    // The first record stays. A dead hub that it omits would count as readable, and its sleeping devices as gone.
+    if is_starting && migration.has_switched_back() {
+        numbers.extend(migration.hub_pairs().flat_map(<[HubNo; 2]>::from));
+    }
+    let hubs = Vec::from_iter(numbers.into_iter().filter_map(|no| topology.hub(no)));
     let may_be_lost = |hub| migration.spec.declares_lost(topology, hub) || migration.has_switched_back();
     let probes = hubs.iter().map(|hub| probe(leader, hub, is_starting && may_be_lost(hub)));
     stream::iter(Vec::from_iter(probes)).buffer_unordered(PROBES_MAX).count().await;
@@ -61,17 +65,12 @@ pub async fn probe_rollbacks(leader: &Leader) {
         let now_ms = leader.term.clock.now_ms();
         for migration in snapshot.migrations().iter() {
             let is_unrecorded = migration.has_switched_back() && migration.head.unreadable_hubs.is_none();
-            if !is_unrecorded
-                || !migration.is_recent(now_ms, ROLLBACK_PROBED_FOR_MS)
-                || feature_level(&snapshot) < levels::MEMOS
+            if is_unrecorded
+                && migration.is_recent(now_ms, ROLLBACK_PROBED_FOR_MS)
+                && feature_level(&snapshot) >= levels::MEMOS
             {
-                continue;
+                probe_hubs(leader, migration.head.no).await;
             }
-            let numbers = BTreeSet::from_iter(migration.hub_pairs().flat_map(<[HubNo; 2]>::from));
-            let hubs = Vec::from_iter(numbers.into_iter().filter_map(|no| snapshot.topology().hub(no)));
-            let probes = Vec::from_iter(hubs.iter().map(|hub| probe(leader, hub, true)));
-            stream::iter(probes).buffer_unordered(PROBES_MAX).count().await;
-            record_unreadable_hubs(leader, migration, &hubs).await;
         }
     }
 }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use berth_core::member_check::{Hindrance, MoveState};
 use berth_core::migration::MoveKind;
 use berth_core::reconcile::DriftSide;
-use berth_core::{DeviceId, Epoch, HubNo, Mapping, MigrationNo, RegistrationId, Scope, Status};
+use berth_core::{DeviceId, Epoch, HubNo, Mapping, RegistrationId, Scope, Status};
 use berth_store::machine::Snapshot;
 
 use crate::outcome::{QueryError, QueryResult};
@@ -78,11 +78,6 @@ pub fn is_awaited_at(snapshot: &Snapshot, device: &DeviceId, mapping: &Mapping, 
     })
 }
 
-/// See [`berth_core::migration::Migrations::stranded_by`].
-pub fn stranded_by(snapshot: &Snapshot, mapping: &Mapping) -> Option<MigrationNo> {
-    snapshot.migrations().stranded_by(snapshot.topology(), mapping)
-}
-
 /// Returns true if the device may still be at a lost hub, or at the offline source of its open cut-over.
 pub fn may_be_at_offline_source(snapshot: &Snapshot, mapping: &Mapping) -> bool {
     let topology = snapshot.topology();
@@ -90,7 +85,7 @@ pub fn may_be_at_offline_source(snapshot: &Snapshot, mapping: &Mapping) -> bool 
         let is_on_its_way = mapping.is_switched() && mapping.hub == Some(member.target) && !member.is_settled;
         is_on_its_way && topology.hub(member.source).is_some_and(|hub| topology.is_offline(hub))
     });
-    has_offline_source || stranded_by(snapshot, mapping).is_some()
+    has_offline_source || snapshot.migrations().stranded_by(topology, mapping).is_some()
 }
 
 /// Returns true if the device is not at its mapped hub yet, and its migration keeps checking it.

@@ -15,7 +15,6 @@ use super::Verifier;
 use super::hub_search::{Presences, unread_hub};
 use crate::ids::DeviceQuery;
 use crate::node::budget::millis;
-use crate::node::directory::stranded_by;
 use crate::outcome::{FailureCause, Finding, QueryError, QueryResult, TOO_EARLY, Verification};
 use crate::term::absences::lag_left;
 use crate::term::drift::list::DriftAspect;
@@ -275,7 +274,9 @@ impl Verifier {
         }
         // An evacuation switches a mapping without its device, which may still be at the lost hub. The search skips
         // offline hubs, so the device would look deleted. If another hub has it, the answer names that hub instead.
-        if !check.readings.is_seen_elsewhere && stranded_by(&self.term.directory.newest(), mapping).is_some()
+        let snapshot = self.term.directory.newest();
+        if !check.readings.is_seen_elsewhere
+            && snapshot.migrations().stranded_by(snapshot.topology(), mapping).is_some()
         {
             check.readings.movement = Movement::Expected;
         }

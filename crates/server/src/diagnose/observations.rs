@@ -14,7 +14,7 @@ use berth_io::shell;
 use berth_proto::convert::{risk_message, time_message};
 use berth_proto::error::ApiError;
 use berth_proto::v1;
-use berth_reconcile::{DRIFTS_MAX, DriftAspect, DriftEntry, Term, has_dps, stranded_by, sweep_gaps};
+use berth_reconcile::{DRIFTS_MAX, DriftAspect, DriftEntry, Term, has_dps, sweep_gaps};
 use berth_store::machine::Snapshot;
 use tonic::{Request, Response, Status};
 
@@ -141,7 +141,7 @@ impl Api {
         } else {
             // Azure may show a former member at a third hub.
             let is_located = drift.as_ref().is_some_and(|(_, entry)| entry.drift.is_elsewhere());
-            if is_located { None } else { stranded_by(snapshot, &mapping) }
+            if is_located { None } else { snapshot.migrations().stranded_by(snapshot.topology(), &mapping) }
         };
         Ok(Facts {
             operand: shell::operand(device.as_str()),
