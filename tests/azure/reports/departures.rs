@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use berth_emulator::Clock;
 
-use crate::bed::AzureBed;
 use crate::bed::helpers::{A, B, units};
+use crate::bed::{AzureBed, SCOPE};
 
 const READS: &str = "dps.registration.get";
 
@@ -43,5 +43,25 @@ async fn devices_that_leave_during_the_outage_are_followed() {
     bed.pass_minutes(1, 2).await;
     bed.place_all(&units(200)[100..], B).await;
     bed.soon(5, async || bed.are_at(&units(200), Some(B))).await;
+    bed.stop().await;
+}
+
+#[tokio::test]
+async fn record_from_before_an_import_moves_no_device_of_a_dead_hub() {
+    let bed = AzureBed::realistic().await;
+    let carried = units(3);
+    bed.seed("unit-", B, 3).await;
+    bed.create_identities(&carried, A).await;
+    bed.clock.advance(Duration::from_secs(90));
+    let path = bed.dir.path().join("fleet.csv");
+    let rows = String::from_iter(carried.iter().map(|id| format!("{id},{A},{SCOPE}\n")));
+    std::fs::write(&path, format!("device_id,hub,scope\n{rows}")).unwrap();
+    bed.berth(&format!("import {}", path.display())).await;
+
+    let before = bed.count_calls(READS);
+    bed.set_outage(A, true).await;
+    bed.soon(5, async || bed.count_calls(READS) >= before + 3).await;
+    bed.pass_minutes(1, 5).await;
+    assert!(bed.are_at(&carried, Some(A)));
     bed.stop().await;
 }

@@ -219,6 +219,25 @@ async fn repeats_of_many_deletions_leave_the_budget_to_apps() {
 }
 
 #[tokio::test]
+async fn second_readings_leave_the_leftover_budget_to_refused_reports() {
+    let (bed, deleted, moved) = with_deleted_and_moved(80).await;
+    for id in &deleted {
+        bed.delete_record(id).await;
+    }
+    let _hold = bed.clock.hold();
+    // The first readings cost 170 operations, and the allowance 20. The budget gains ten a second.
+    for _ in 0..21 {
+        bed.report_at_once(&deleted).await;
+        bed.report_at_once(&moved).await;
+        for _ in 0..5 {
+            bed.clock.advance(Duration::from_millis(200));
+            bed.rest().await;
+        }
+    }
+    assert!(bed.are_at(&moved, Some(B)));
+}
+
+#[tokio::test]
 async fn second_readings_of_decommissioned_devices_leave_the_budget_to_moved_ones() {
     let (bed, deleted, moved) = with_deleted_and_moved(24).await;
     for id in &deleted {

@@ -91,6 +91,7 @@ fn to_message((key, remaining): (BudgetKey, Duration)) -> Option<BackOff> {
         | BudgetKey::Sweeps(_)
         | BudgetKey::Placements(_)
         | BudgetKey::EarlyReads(_)
+        | BudgetKey::SecondReadings(_)
         | BudgetKey::Grants(_)
         | BudgetKey::Disconnects(_)
         | BudgetKey::Writes(_) => {

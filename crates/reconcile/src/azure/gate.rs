@@ -10,7 +10,7 @@ use super::Azure;
 use super::api::AzureApiFuture;
 use super::errors::AzureApiError;
 use crate::node::budget::{
-    BudgetError, BudgetKey, Budgets, Rate, ReportRank, Reporter, millis, report_share,
+    BudgetError, BudgetKey, Budgets, Rate, ReportRank, Reporter, millis, report_share, stamp_share,
 };
 use crate::outcome::{FailureCause, QueryError, QueryResult};
 
@@ -261,9 +261,10 @@ impl<'a> Gate<'a> {
         matches!(self.with_budgets(admit), Ok(Ok(_)))
     }
 
-    /// Returns true if half of the reports' share would remain after `count` operations.
-    pub(crate) fn has_spare_report_share(&self, count: u64) -> bool {
+    /// Returns true if half of the reports' share would remain after `count` operations. For a stamp, only its own part counts.
+    pub(crate) fn has_spare_report_share(&self, reporter: Reporter, count: u64) -> bool {
         let Some(share) = report_share(self.rates[0]) else { return false };
+        let share = stamp_share(share, reporter).unwrap_or(share);
         self.with_budgets(|budgets, now_ms| budgets.spare(share, count, now_ms)) == Ok(Ok(()))
     }
 

@@ -34,6 +34,8 @@ const STAMP_RESERVE_ONE_IN: u64 = 5;
 const STAMP_RESERVE_MIN: u64 = 2 * OPERATIONS_MAX;
 /// Early reads may take one in this many operations from the reserve for reports.
 const EARLY_READS_ONE_IN: u32 = 100;
+/// While reports need the budget, one second reading may start for this many operations. It costs two of them.
+const SECOND_READINGS_ONE_IN: u64 = 20;
 /// The share of a scope's budget that read-through may use.
 const READ_THROUGH_PERCENT: u64 = 20;
 /// The share of a scope's budget that clients may be granted for direct DPS calls.
@@ -83,6 +85,8 @@ pub enum BudgetKey {
     StampReadThrough(ScopeNo, Reporter),
     /// The part of the reserve for reports that early reads may use. This bucket starts full in every term.
     EarlyReads(ScopeNo),
+    /// The second readings of devices without a record, while other reports need the budget.
+    SecondReadings(ScopeNo),
     /// The part of a scope's budget that read-through may use.
     ReadThrough(ScopeNo),
     /// The part of a scope's budget for checks of devices that show no sign of a move.
@@ -112,6 +116,10 @@ impl Quotas {
 
     pub(crate) fn early_read_bucket(&self, scope: &Scope) -> Rate {
         (BudgetKey::EarlyReads(scope.no), self.scope_rate(scope) / u64::from(EARLY_READS_ONE_IN))
+    }
+
+    pub(crate) fn second_reading_bucket(&self, scope: &Scope) -> Rate {
+        (BudgetKey::SecondReadings(scope.no), self.scope_rate(scope).div_ceil(SECOND_READINGS_ONE_IN))
     }
 
     fn grant_rate(&self, scope: &Scope) -> u64 {
@@ -165,7 +173,7 @@ pub(crate) fn report_share((key, per_minute): Rate) -> Option<Rate> {
 }
 
 /// Returns the part of a share that `reporter` owns, or `None` if stamps do not compete for that share.
-fn stamp_share((key, per_minute): Rate, reporter: Reporter) -> Option<Rate> {
+pub(crate) fn stamp_share((key, per_minute): Rate, reporter: Reporter) -> Option<Rate> {
     let own = match key {
         _ if reporter == Reporter::Fleet => return None,
         BudgetKey::Reports(no) => BudgetKey::StampReports(no, reporter),
@@ -232,6 +240,7 @@ impl BudgetKey {
             | Self::StampReports(..)
             | Self::StampReadThrough(..)
             | Self::EarlyReads(_)
+            | Self::SecondReadings(_)
             | Self::ReadThrough(_)
             | Self::Polls(_)
             | Self::Sweeps(_)

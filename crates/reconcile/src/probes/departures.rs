@@ -11,7 +11,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::node::directory::fold_devices;
 use crate::term::Term;
-use crate::term::repeats::backlog::{BACKLOG_MAX, may_join_backlog};
+use crate::term::repeats::backlog::{BACKLOG_MAX, MoveSign, may_join_backlog};
 
 const SAMPLE_DEVICES: usize = 20;
 /// If this many of a sample have left, the hub's other devices join the backlog.
@@ -84,7 +84,7 @@ async fn queue_random_devices(term: &Term, hub: HubNo, count: usize) -> Vec<Devi
     let devices = Vec::from_iter(drawn.into_iter().filter_map(|(_, device)| DeviceId::parse(&device).ok()));
     for device in &devices {
         if let Ok(Some(mapping)) = snapshot.device(device) {
-            term.repeats.lock().add_to_backlog(device, &mapping, term.clock.monotonic());
+            term.repeats.lock().add_to_backlog(device, &mapping, MoveSign::Outage, term.clock.monotonic());
         }
         tokio::task::coop::consume_budget().await;
     }

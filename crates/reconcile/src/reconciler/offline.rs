@@ -20,6 +20,7 @@ use crate::leader::Leader;
 use crate::node::directory::{feature_level, served_scope};
 use crate::outcome::{Finding, QueryResult};
 use crate::term::epoch_cache::EpochCache;
+use crate::term::repeats::backlog::MoveSign;
 use crate::verify::backlog::RecordCheck;
 
 pub(super) const READS_PER_MINUTE: u64 = 1;
@@ -128,7 +129,8 @@ impl Reconciler {
         device: &DeviceId,
         epoch: Epoch,
     ) -> QueryResult<()> {
-        let check = leader.verifier.follow_record(device, epoch, Priority::Immediate).await?;
+        let check =
+            leader.verifier.follow_record(device, epoch, MoveSign::Report, Priority::Immediate).await?;
         let mut reads = self.offline_reads.lock();
         let now_ms = self.clock.now_ms();
         match check {

@@ -9,6 +9,8 @@ use std::time::Duration;
 use berth_core::reconcile::VerifyTrigger;
 use berth_core::{Backoff, DeviceId, Epoch, HubNo, Mapping, ScopeNo, Status};
 
+use self::backlog::MoveSign;
+
 /// Sweeps cover any further devices.
 pub(crate) const QUEUED_MAX: usize = 100_000;
 /// No check is repeated for a placement of this age.
@@ -35,15 +37,19 @@ pub(crate) enum Work {
     /// Confirms a placement. It reads the registry if the device may have had an identity before, which may be disabled.
     Placement { reads_registry: bool },
     /// Reads the record of a device that may have moved, on leftover budget.
-    Backlog,
+    Backlog(MoveSign),
 }
 
 impl Work {
+    pub(crate) fn is_backlog(self) -> bool {
+        matches!(self, Self::Backlog(_))
+    }
+
     fn trigger(self) -> Option<VerifyTrigger> {
         match self {
             Self::Verification(trigger) => Some(trigger),
             Self::DeferredEvent => Some(VerifyTrigger::Reconcile),
-            Self::Backlog => Some(VerifyTrigger::Report),
+            Self::Backlog(_) => Some(VerifyTrigger::Report),
             Self::Placement { .. } => None,
         }
     }
@@ -219,7 +225,7 @@ impl Repeats {
             }
             // The last attempt keeps its entry. Otherwise its own result would start the count again.
             _ if entry.attempts > VERIFICATIONS_MAX => return false,
-            Work::Backlog => now + BACKLOG_RETRY_DELAY,
+            Work::Backlog(_) => now + BACKLOG_RETRY_DELAY,
             _ => now + VERIFICATION_DELAYS.delay(entry.attempts),
         };
         self.insert(device, entry);
@@ -236,14 +242,14 @@ impl Repeats {
 
     fn remove(&mut self, device: &DeviceId) -> Option<Entry> {
         let entry = self.by_device.remove(device)?;
-        self.backlog_len -= usize::from(entry.lane.work == Work::Backlog);
+        self.backlog_len -= usize::from(entry.lane.work.is_backlog());
         self.lanes.get_mut(&entry.lane)?.remove(&(entry.due, device.clone()));
         Some(entry)
     }
 
     fn insert(&mut self, device: &DeviceId, entry: Entry) {
         self.remove(device);
-        let is_backlog = entry.lane.work == Work::Backlog;
+        let is_backlog = entry.lane.work.is_backlog();
         // `add_to_backlog` bounds the backlog.
         if is_backlog || self.by_device.len() - self.backlog_len < QUEUED_MAX {
             self.backlog_len += usize::from(is_backlog);

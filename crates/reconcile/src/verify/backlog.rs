@@ -16,7 +16,7 @@ use crate::node::budget::ReportRank;
 use crate::node::directory::served_scope;
 use crate::outcome::{Finding, QueryResult};
 use crate::term::repeats::Lane;
-use crate::term::repeats::backlog::may_join_backlog;
+use crate::term::repeats::backlog::{MoveSign, may_join_backlog};
 
 const LEFTOVER: Priority = Priority::Report(ReportRank::Last);
 /// DPS bills each read, and apps can call a deleted device for years.
@@ -44,7 +44,7 @@ impl Verifier {
         if mapping.epoch == epoch && !has_stayed && self.standing_proof(device, epoch).is_none() {
             // DPS shows a move late. An earlier read could miss it, and keep the device out of the backlog for an hour.
             let due = clock.monotonic() + Duration::from_millis(DPS_LAG_MS);
-            self.term.repeats.lock().add_to_backlog(device, &mapping, due);
+            self.term.repeats.lock().add_to_backlog(device, &mapping, MoveSign::Report, due);
         }
     }
 
@@ -63,7 +63,7 @@ impl Verifier {
     }
 
     /// Returns false if the device must wait.
-    pub(super) fn start_backlog_check(&self, device: DeviceId, mapping: &Mapping) -> bool {
+    pub(super) fn start_backlog_check(&self, device: DeviceId, mapping: &Mapping, sign: MoveSign) -> bool {
         let epoch = mapping.epoch;
         let snapshot = self.term.directory.newest();
         let (Ok(scope), true) = (served_scope(&snapshot, mapping), may_join_backlog(mapping)) else {
@@ -81,7 +81,7 @@ impl Verifier {
         }
         let verifier = self.clone();
         self.term.spawn_eagerly("backlog-check", async move {
-            match verifier.follow_record(&device, epoch, LEFTOVER).await {
+            match verifier.follow_record(&device, epoch, sign, LEFTOVER).await {
                 // The queue has scheduled the next attempt.
                 Ok(RecordCheck::Assigning) | Err(_) => return,
                 Ok(RecordCheck::Repaired) => {}
@@ -103,6 +103,7 @@ impl Verifier {
         &self,
         device: &DeviceId,
         epoch: Epoch,
+        sign: MoveSign,
         priority: Priority,
     ) -> QueryResult<RecordCheck> {
         let query = self.ids.device_query(VerifyTrigger::Report, device, epoch)?;
@@ -115,6 +116,11 @@ impl Verifier {
             None => return Ok(RecordCheck::NoHub),
             hub if hub == query.mapping.hub => return Ok(RecordCheck::Kept),
             Some(_) => {}
+        }
+        // A device that was carried to its hub by hand, and imported there, still has the record of its former hub.
+        // Following that during an outage would send its twin writes to a leftover identity after the hub has returned.
+        if sign == MoveSign::Outage && state.updated() < Some(query.mapping.evidence.at) {
+            return Ok(RecordCheck::Kept);
         }
         check.add_registration(&state);
         let verification =

@@ -16,7 +16,7 @@ use super::Verifier;
 use super::absence::Check;
 use super::flights::device_flight_key;
 use super::priority::{priority_of, reporter_of};
-use crate::azure::gate::{Gate, Priority};
+use crate::azure::gate::{DPS_OPERATIONS, Gate, Priority};
 use crate::ids::DeviceQuery;
 use crate::node::directory::{directory_side, is_in_transit};
 use crate::outcome::{Finding, Proof, QueryError, QueryResult, Verification};
@@ -140,6 +140,11 @@ impl Verifier {
         }
         let query = self.ids.device_query(trigger, device, epoch)?;
         self.admit(&query.flight_key(), &query.scope, self.dps_priority(trigger, device, &query.mapping))?;
+        // Beside a large move, reports can need the budget for hours. A small allowance still proves a deletion then.
+        if self.should_yield(&query) && !self.is_in_flight(&query) {
+            let allowance = self.term.quotas.second_reading_bucket(&query.scope);
+            Gate::new(&self.term.azure, query.scope.name.as_str(), allowance).reserve()?;
+        }
         Ok(Subject::InScope(Box::new(query)))
     }
 
@@ -152,23 +157,25 @@ impl Verifier {
         let snapshot = self.term.directory.newest();
         // A report retires no device, so apps can keep calling a deleted one. Its checks use the share of read-through.
         // Otherwise they would spend the budget for reports, and calls to devices that have moved would fail.
-        let is_deleted =
-            || self.standing_proof(device, mapping.epoch).is_some() || self.should_yield(device, mapping);
-        if trigger.follows_hub_miss() && is_deleted() {
+        if trigger.follows_hub_miss() && self.standing_proof(device, mapping.epoch).is_some() {
             return Priority::ReadThrough(reporter_of(&snapshot, Some(mapping)));
         }
         priority_of(trigger, &snapshot, Some(mapping))
     }
 
-    /// Returns true for the second reading of a device without a record, while other reports need the budget.
+    /// Returns true for the second reading of a device without a record, while its stamp's other reports need the budget.
     ///
     /// Such a device is nearly always decommissioned, and each reading of it costs two operations. A device that a
     /// migration or an operator has placed may have no record either, but apps expect it.
-    fn should_yield(&self, device: &DeviceId, mapping: &Mapping) -> bool {
-        mapping.member.is_none()
+    fn should_yield(&self, query: &DeviceQuery) -> bool {
+        let DeviceQuery { device, mapping, scope, snapshot, .. } = query;
+        let reporter = reporter_of(snapshot, Some(mapping));
+        query.trigger.follows_hub_miss()
+            && mapping.member.is_none()
             && mapping.evidence.source != EvidenceSource::Operator
             && self.term.absences.lacks_record(device, mapping.epoch)
-            && !self.has_leftover(mapping)
+            && self.standing_proof(device, mapping.epoch).is_none()
+            && !self.term.azure.dps_gate(scope).has_spare_report_share(reporter, DPS_OPERATIONS)
     }
 
     pub(crate) fn is_at_epoch(&self, device: &DeviceId, epoch: Epoch) -> bool {

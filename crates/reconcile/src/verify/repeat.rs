@@ -16,6 +16,7 @@ use super::Verifier;
 use super::absence::Check;
 use super::group_listing::GroupListings;
 use crate::azure::gate::{DPS_OPERATIONS, Priority};
+use crate::node::budget::Reporter;
 use crate::node::directory::served_scope;
 use crate::outcome::{Finding, Verification};
 use crate::term::absences::lag_left;
@@ -43,8 +44,7 @@ impl Verifier {
     /// The budgets also bound the number of running checks.
     pub(super) async fn start_due_checks(&self) {
         let lanes = self.term.repeats.lock().lanes();
-        let (backlog, lanes): (Vec<_>, Vec<_>) =
-            lanes.into_iter().partition(|lane| lane.work == Work::Backlog);
+        let (backlog, lanes): (Vec<_>, Vec<_>) = lanes.into_iter().partition(|lane| lane.work.is_backlog());
         for lane in lanes {
             while self.start_next_check(lane) {
                 tokio::task::coop::consume_budget().await;
@@ -85,7 +85,7 @@ impl Verifier {
                 }
                 false
             }
-            Work::Backlog => self.start_backlog_check(device, &mapping),
+            Work::Backlog(sign) => self.start_backlog_check(device, &mapping, sign),
         }
     }
 
@@ -118,12 +118,12 @@ impl Verifier {
                 && gate.yield_to(MigrationSpec::is_evacuation).is_ok();
         }
         gate.has_leftover(DPS_OPERATIONS)
-            || (gate.has_spare_report_share(DPS_OPERATIONS)
+            || (gate.has_spare_report_share(Reporter::Fleet, DPS_OPERATIONS)
                 && azure.check_registration_budget(scope, priority).is_ok())
     }
 
     /// Returns false if a read of the device's registration would compete with other work in its scope.
-    pub(super) fn has_leftover(&self, mapping: &Mapping) -> bool {
+    fn has_leftover(&self, mapping: &Mapping) -> bool {
         let snapshot = self.term.directory.newest();
         let scope = served_scope(&snapshot, mapping).ok();
         scope.is_none_or(|scope| self.term.azure.dps_gate(scope).has_leftover(DPS_OPERATIONS))

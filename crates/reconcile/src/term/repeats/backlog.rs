@@ -8,6 +8,15 @@ use super::{Lane, Repeats, Work};
 
 pub(crate) const BACKLOG_MAX: usize = 100_000;
 
+/// Why a device may have moved.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum MoveSign {
+    /// An app has not reached the device at its mapped hub.
+    Report,
+    /// That hub is down, so nothing shows that it lacks the device.
+    Outage,
+}
+
 /// A migration polls its own members, and a device without a usable hub has none to leave.
 pub(crate) fn may_join_backlog(mapping: &Mapping) -> bool {
     mapping.status == Status::Assigned && mapping.member.is_none()
@@ -17,16 +26,22 @@ impl Repeats {
     /// Queues a device, unless it awaits a check already.
     ///
     /// A hub gets no more entries than remain free, so a flood at one stamp always leaves room for the others.
-    pub(crate) fn add_to_backlog(&mut self, device: &DeviceId, mapping: &Mapping, due: Duration) {
+    pub(crate) fn add_to_backlog(
+        &mut self,
+        device: &DeviceId,
+        mapping: &Mapping,
+        sign: MoveSign,
+        due: Duration,
+    ) {
         let has_room = self.backlog_at(mapping.hub) < BACKLOG_MAX - self.backlog_len;
         if has_room && may_join_backlog(mapping) && self.get(device, mapping.epoch).is_none() {
-            self.schedule(device, mapping, Work::Backlog, 0, due);
+            self.schedule(device, mapping, Work::Backlog(sign), 0, due);
         }
     }
 
     /// Removes a device from the backlog. Any other check of it stays.
     pub(crate) fn leave_backlog(&mut self, device: &DeviceId) {
-        if self.by_device.get(device).is_some_and(|entry| entry.lane.work == Work::Backlog) {
+        if self.by_device.get(device).is_some_and(|entry| entry.lane.work.is_backlog()) {
             self.remove(device);
         }
     }
@@ -42,7 +57,7 @@ impl Repeats {
     }
 
     fn backlog_lanes(&self) -> impl Iterator<Item = (&Lane, usize)> {
-        let lanes = self.lanes.iter().filter(|(lane, _)| lane.work == Work::Backlog);
+        let lanes = self.lanes.iter().filter(|(lane, _)| lane.work.is_backlog());
         lanes.map(|(lane, devices)| (lane, devices.len()))
     }
 }

@@ -20,7 +20,12 @@ fn at(hub: u32) -> Mapping {
 
 fn flood(repeats: &mut Repeats, hub: u32) -> usize {
     for number in 0..BACKLOG_MAX {
-        repeats.add_to_backlog(&format!("d-{hub}-{number}").parse().unwrap(), &at(hub), Duration::ZERO);
+        repeats.add_to_backlog(
+            &format!("d-{hub}-{number}").parse().unwrap(),
+            &at(hub),
+            MoveSign::Report,
+            Duration::ZERO,
+        );
     }
     repeats.backlog_at(Some(HubNo(hub)))
 }
@@ -38,7 +43,7 @@ fn refused_report_does_not_replace_the_repeat_of_an_event() {
     let mut repeats = Repeats::default();
     let device = "d".parse().unwrap();
     repeats.add_verification(&device, &at(1), VerifyTrigger::Reconcile, None, Duration::ZERO);
-    repeats.add_to_backlog(&device, &at(1), Duration::ZERO);
+    repeats.add_to_backlog(&device, &at(1), MoveSign::Report, Duration::ZERO);
     repeats.leave_backlog(&device);
     let works = Vec::from_iter(repeats.lanes().iter().map(|lane| lane.work));
     assert_eq!(works, [Work::Verification(VerifyTrigger::Reconcile)]);
