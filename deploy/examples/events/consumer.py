@@ -23,7 +23,7 @@ CREATED = "Microsoft.Devices.DeviceCreated"
 DELETED = "Microsoft.Devices.DeviceDeleted"
 # An event can precede DPS's record, so a result that contradicts it gets this many attempts.
 EARLY_ATTEMPTS = 4
-# Berth never retires some missing devices, such as one that an operator expects. Their deletions get this many attempts.
+# Berth never retires a missing device that an operator expects, so a deletion gets at most this many attempts.
 MISSING_ATTEMPTS = 8
 # A move deletes the old identity up to 5 s before DPS shows the new hub. After this delay, one reading shows the move.
 DELETION_DELAY_SECONDS = 6
