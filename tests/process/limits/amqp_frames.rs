@@ -107,7 +107,10 @@ async fn bad_input_ends_only_its_own_connection() {
     let before = gateway.peak_mib();
 
     let login = frames::login(&gateway.token);
-    let cases = frames::violations(&gateway.token);
+    let mut cases = frames::violations(&gateway.token);
+    // Messages beyond the credit are only throttled, so an invalid frame ends this connection.
+    let beyond_credit = frames::send(1, "unknown", b"").repeat(20);
+    cases.push(("too many unsettled messages", [login.clone(), beyond_credit, vec![0; 8]].concat()));
     let mut blocked = gateway.connect().await;
     flood(&mut blocked, &gateway.token).await;
     for _ in 0..rounds() {
