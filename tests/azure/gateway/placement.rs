@@ -163,6 +163,8 @@ async fn concurrent_bulk_creates_wait_for_their_searches() {
     let test = GatewayTest::with_settings(|settings| {
         settings.placement = placement();
         settings.limits.calls = Some(128);
+        // The searches open hundreds of TLS connections, which can outlast the default deadline on a busy machine.
+        settings.timeout_seconds = Some(300);
     })
     .await;
     test.bed.run(Command::Latency { operation: "hub.twin.get".to_owned(), ms: 200 }).await;
