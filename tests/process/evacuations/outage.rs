@@ -6,7 +6,7 @@ use berth_azure::IfMatch;
 use berth_azure::hub::Identity;
 use berth_azure::id::DeviceId;
 use berth_emulator::Command;
-use berth_tests::process::Cli;
+use berth_tests::process::{Cli, eventually};
 use serde_json::{Value, json};
 
 use crate::apps::agent::{Service, send};
@@ -46,7 +46,10 @@ async fn fleet_leaves_a_lost_hub_for_its_standby_and_comes_home() {
     fleet.azure.running().command(outage(true)).await.unwrap();
     run(&fleet.cluster, &format!("evacuate {} --to {} --source-lost --reason outage", HUBS[0], HUBS[1]));
     let confirmed = |status: &Value| status["progress"]["confirmed"].as_u64().unwrap();
-    fleet.call_until(&call, |status| status["unreachable"] != 0, |status| confirmed(status) == devices).await;
+    let is_switched = |status: &Value| status["unreachable"] != 0;
+    // A call waits for its device. Calls that begin before the switch could outlast the evacuation, and miss the kill.
+    assert!(eventually(|| async { is_switched(&fleet.status()).then_some(()) }).await.is_some());
+    fleet.call_until(&call, is_switched, |status| confirmed(status) == devices).await;
     fleet.azure.wait_until(|status| status["hubs"][1]["connected"] == devices).await;
     fleet.tag(1, &fleet.ids[1], json!({ "during": "outage" })).await;
 
