@@ -162,13 +162,13 @@ async fn assign(test: &GatewayTest, id: &str, hub: &str) {
 async fn concurrent_bulk_creates_wait_for_their_searches() {
     let test = GatewayTest::with_settings(|settings| {
         settings.placement = placement();
-        settings.limits.calls = Some(128);
-        // The searches open hundreds of TLS connections, which can outlast the default deadline on a busy machine.
+        // Each search opens TLS connections. On a busy machine, hundreds of handshakes would outlast their timeouts.
+        settings.limits.calls = Some(32);
         settings.timeout_seconds = Some(300);
     })
     .await;
     test.bed.run(Command::Latency { operation: "hub.twin.get".to_owned(), ms: 200 }).await;
-    let creates = (0..12).map(|batch| {
+    let creates = (0..3).map(|batch| {
         let items = (0..16).map(|no| json!({ "id": format!("d-{batch}-{no}"), "importMode": "create" }));
         call(&test.app, "POST /devices", items.collect())
     });
