@@ -174,9 +174,9 @@ fn every_command_reports_suspect_ids_in_its_json() {
     let file = bed.file("fans.csv", "device_id,status\nfan-1,enabled\nfan-2,enabled\nSumme,\n");
     for command in [
         "import --hub h1.example",
-        "migrate plan --cut-over --to-hub h2.example --ids-file",
+        "migrate plan --cut-over --to h2.example --ids-file",
         "device remove --dry-run --ids-file",
-        "migrate create --cut-over --to-hub h2.example --ids-file",
+        "migrate create --cut-over --to h2.example --ids-file",
     ] {
         let args: Vec<_> = command.split(' ').chain([file.as_str(), "--output", "json"]).collect();
         let output = bed.berth(&args);
@@ -198,7 +198,7 @@ fn exports_round_trip_and_serve_as_id_files() {
         bed.json(&["export", "--out", &file, "--format", format]);
         let summary = bed.json(&["import", &file]);
         assert_eq!((&summary["unchanged"], &summary["warnings"]), (&json!(3), &json!([])), "{format}");
-        let plan = ["migrate", "plan", "--cut-over", "--to-hub", "h2.example", "--ids-file", &file];
+        let plan = ["migrate", "plan", "--cut-over", "--to", "h2.example", "--ids-file", &file];
         assert_eq!(bed.json(&plan)["members"], 3, "{format}");
     }
 }
@@ -222,19 +222,61 @@ fn pruning_with_an_empty_file_needs_confirmation() {
     assert_eq!(applied["changes"].as_array().unwrap().len(), 3);
 }
 
-#[test]
-fn csv_export_escapes_formulas_only_on_request() {
+const FORMULAS: [&str; 4] = ["=1+1", "+1", "-1", "@a"];
+
+/// Has a device for each of [`FORMULAS`], and two that need no prefix.
+fn bed_with_formulas() -> CommandBed {
     let bed = CommandBed::with_topology();
-    let ids = ["=1+1", "+1", "-1", "@a"];
-    let rows = ids.map(|id| format!("{id},-k=v\n")).concat();
-    let file = bed.file("devices.csv", &format!("device_id,labels\n{rows}a=b,k=-1\n"));
+    let rows = FORMULAS.map(|id| format!("{id},-k=' =v\n")).concat();
+    let file = bed.file("devices.csv", &format!("device_id,labels\n{rows}a=b,k=-1\n'=2,k=v\n"));
     bed.json(&["import", &file, "--hub", "h1.example"]);
-    let (plain, escaped) = (bed.berth(&["export"]).out, bed.berth(&["export", "--escape-formulas"]).out);
-    for id in ids {
-        assert!(plain.contains(&format!("\n{id},")), "{plain}");
-        assert!(escaped.contains(&format!("\n'{id},")), "{escaped}");
+    bed
+}
+
+#[test]
+fn csv_export_escapes_formulas_unless_told_not_to() {
+    let bed = bed_with_formulas();
+    for (command, prefix) in
+        [("export", "' "), ("export --escape-formulas", "' "), ("export --escape-formulas=false", "")]
+    {
+        let csv = bed.berth(&Vec::from_iter(command.split(' '))).out;
+        for id in FORMULAS {
+            assert!(csv.contains(&format!("\n{prefix}{id},")), "{csv}");
+        }
+        assert_eq!(csv.matches(&format!(",{prefix}-k=' =v,")).count(), 4, "{csv}");
+        assert!(csv.contains("\na=b,") && csv.contains(",k=-1,") && csv.contains("\n'=2,"), "{csv}");
     }
-    assert_eq!((escaped.matches(",'-k=v").count(), escaped.matches('\'').count()), (4, 8), "{escaped}");
-    assert!(!plain.contains('\''), "{plain}");
-    assert!(!bed.json(&["export", "--escape-formulas"]).to_string().contains('\''));
+    assert!(bed.json(&["export"]).to_string().contains(r#""device_id":"=1+1""#));
+}
+
+#[test]
+fn escaped_and_raw_exports_import_unchanged() {
+    let bed = bed_with_formulas();
+    for flag in ["--escape-formulas=true", "--escape-formulas=false"] {
+        let file = bed.file("export.csv", &bed.berth(&["export", flag]).out);
+        assert_eq!(bed.json(&["import", &file])["unchanged"], 6, "{flag}");
+    }
+}
+
+#[test]
+fn label_in_another_code_page_needs_its_encoding() {
+    let bed = CommandBed::with_topology();
+    let file = bed.file("devices.csv", "");
+    std::fs::write(&file, b"device_id,label.city\na,\xcc\xee\xf1\xea\xe2\xe0\n").unwrap();
+    let import = ["import", &file, "--hub", "h1.example"];
+    bed.berth(&import).assert_exit(1, &["line 2", "not UTF-8", "--encoding", "CSV UTF-8"]);
+    assert_eq!(bed.json(&["export"]), json!([]));
+    bed.json(&[&import[..], &["--encoding", "windows-1251"]].concat());
+    assert_eq!(bed.json(&["device", "get", "a"])["labels"], json!({"city": "Москва"}));
+}
+
+#[test]
+fn twin_tag_that_is_not_utf8_is_refused_only_as_a_label() {
+    let bed = CommandBed::with_topology();
+    let file = bed.file("twins.json", "");
+    std::fs::write(&file, b"[{\"deviceId\":\"a\",\"tags\":{\"city\":\"M\xfcnchen\",\"ring\":1}}]").unwrap();
+    let import = |tag| bed.berth(&["import", &file, "--hub", "h1.example", "--label-tag", tag]);
+    import("city").assert_exit(1, &["tag `city`", "not UTF-8", "--encoding"]);
+    import("ring").assert_exit(0, &[]);
+    assert_eq!(bed.json(&["device", "get", "a"])["labels"], json!({"ring": "1"}));
 }

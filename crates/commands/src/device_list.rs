@@ -23,6 +23,8 @@ use std::borrow::Cow;
 use std::io::{self, Read};
 
 use berth_core::{DeviceId, RegistrationId};
+use berth_ops::formula;
+use encoding_rs::UTF_8;
 
 use crate::text::Input;
 use detect::Layout;
@@ -60,9 +62,10 @@ enum EntryReader {
 impl DeviceList {
     /// Detects the layout of `file`. Fails if the file is unreadable or ambiguous.
     pub(crate) fn open(file: Box<dyn Read + Send>, options: Options, warnings: Warnings) -> io::Result<Self> {
-        let mut input = Input::new(file, options.args.encoding)?;
+        let mut input = Input::new(file, Some(options.encoding()))?;
         let sample = detect::sample(&mut input)?;
         let layout = detect::layout(&sample, &options, &warnings);
+        let layout = layout.map_err(|problem| problem + &detect::encoding_hint(&sample));
         let (layout, first_line) = layout.map_err(|problem| io::Error::other(redact(&problem)))?;
         input.skip_to_line(first_line)?;
         let names = if let Layout::Table(header) = &layout { &header.names[..] } else { &[] };
@@ -91,14 +94,14 @@ impl DeviceList {
         let is_literal = self.options.format == Some(FileFormat::Ids);
         self.unexamined = match &mut self.source {
             EntryReader::Table(table) => table.advance(&self.warnings),
-            EntryReader::Ids { lines, has_heading, .. } => lines.advance(&self.warnings, |line| {
+            EntryReader::Ids { lines, has_heading, .. } => lines.advance(|line| {
                 let is_repeat = *has_heading && (line == detect::RESULT || detect::is_rule(line));
                 if is_repeat {
                     self.warnings.once(&format!("skipped `{line:.40}`, which repeats the header"));
                 }
                 is_repeat || (!is_literal && detect::is_filler(line))
             }),
-            EntryReader::JsonLines(lines) => lines.advance(&self.warnings, detect::is_comment),
+            EntryReader::JsonLines(lines) => lines.advance(detect::is_comment),
             EntryReader::Document(document) => document.advance(&self.warnings),
         }?;
         if self.unexamined.is_none() {
@@ -116,9 +119,13 @@ impl DeviceList {
     /// Parses the current entry. Pass errors through [`redact`] before printing them.
     pub(crate) fn entry(&mut self) -> Result<Entry<'_>, String> {
         let line = self.unexamined.take();
-        let entry = self.source.entry(&self.options, &self.warnings)?;
-        let (Entry::Device(device), purpose) = (&entry, self.options.purpose) else { return Ok(entry) };
+        let mut entry = self.source.entry(&self.options, &self.warnings)?;
+        let (Entry::Device(device), purpose) = (&mut entry, self.options.purpose) else { return Ok(entry) };
         entry::check_no_key(&device.id, &self.options)?;
+        // The decoder of another encoding replaces invalid bytes before the reader sees them.
+        let encoding = self.options.encoding();
+        device.lossy_encoding = (encoding != UTF_8 || !self.source.is_utf8()).then_some(encoding);
+        device.check_used_fields(purpose)?;
         // Another command may apply to exactly the devices that a hub rejected.
         if device.is_job_error && purpose == Purpose::Import {
             if let Some(line) = line {
@@ -187,6 +194,15 @@ impl Drop for DeviceList {
 }
 
 impl EntryReader {
+    /// Returns false if the current entry has bytes that were read as U+FFFD.
+    fn is_utf8(&self) -> bool {
+        match self {
+            Self::Table(table) => table.is_utf8(),
+            Self::Ids { lines, .. } | Self::JsonLines(lines) => str::from_utf8(&lines.bytes).is_ok(),
+            Self::Document(document) => document.is_utf8(),
+        }
+    }
+
     fn entry(&self, options: &Options, warnings: &Warnings) -> Result<Entry<'_>, String> {
         match self {
             Self::Table(table) => table.entry(options, warnings),
@@ -219,7 +235,7 @@ impl Lines {
         Self { input, bytes: Vec::new(), text: String::new() }
     }
 
-    fn advance(&mut self, warnings: &Warnings, skip: impl Fn(&str) -> bool) -> io::Result<Option<u64>> {
+    fn advance(&mut self, skip: impl Fn(&str) -> bool) -> io::Result<Option<u64>> {
         loop {
             let number = self.input.line();
             if !self.input.read_line(&mut self.bytes, LINE_BYTES_MAX + 1)? {
@@ -228,7 +244,7 @@ impl Lines {
             if self.bytes.len() > LINE_BYTES_MAX {
                 return Ok(Some(number));
             }
-            trim(&decode(&self.bytes, warnings)).clone_into(&mut self.text);
+            trim(&decode(&self.bytes)).clone_into(&mut self.text);
             if !self.text.is_empty() && !skip(&self.text) {
                 return Ok(Some(number));
             }
@@ -243,13 +259,9 @@ impl Lines {
     }
 }
 
-/// Decodes UTF-8, and falls back to Windows-1252 with a warning.
-fn decode<'a>(bytes: &'a [u8], warnings: &Warnings) -> Cow<'a, str> {
-    if let Ok(text) = str::from_utf8(bytes) {
-        return text.into();
-    }
-    warnings.once("text that is not UTF-8 was read as Windows-1252; use --encoding for another code page");
-    encoding_rs::WINDOWS_1252.decode_without_bom_handling(bytes).0
+/// Reads invalid bytes as U+FFFD. [`Device::check_decoded`] refuses them in a value that is used.
+fn decode(bytes: &[u8]) -> Cow<'_, str> {
+    UTF_8.decode_without_bom_handling(bytes).0
 }
 
 /// Trims white space, and the byte order marks inside concatenated files.
@@ -257,6 +269,7 @@ fn trim(text: &str) -> &str {
     text.strip_prefix('\u{feff}').unwrap_or(text).trim()
 }
 
+/// Removes the quotes around a cell, and the prefix that an export puts before a formula.
 fn unquote(text: &str) -> &str {
-    text.strip_prefix('"').and_then(|rest| rest.strip_suffix('"')).unwrap_or(text)
+    formula::unescape(text.strip_prefix('"').and_then(|rest| rest.strip_suffix('"')).unwrap_or(text))
 }

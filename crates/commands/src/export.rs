@@ -1,6 +1,5 @@
 //! `berth export`: writes all devices at one revision, or the topology.
 
-use std::borrow::Cow;
 use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -8,7 +7,9 @@ use std::time::Duration;
 use berth_client::{Client, Error, ExportStream, v1};
 use berth_core::{counted, pluralize};
 use berth_json::device::Mapping;
-use clap::{Args, ValueEnum};
+use berth_ops::formula;
+use clap::builder::BoolishValueParser;
+use clap::{ArgAction, Args, ValueEnum};
 use serde_json::json;
 use tokio::sync::mpsc;
 
@@ -45,9 +46,10 @@ pub struct ExportArgs {
     /// File format; defaults to the file extension (.json means jsonl), then --output, then csv
     #[arg(long)]
     format: Option<ExportFormat>,
-    /// Put ' before CSV cells that start with =, +, - or @, so that spreadsheets treat them as text; do not
-    /// import the result
-    #[arg(long)]
+    /// Put ' and a space before CSV cells that start with =, +, - or @, so that spreadsheets treat them as text;
+    /// Berth removes both when it reads the file
+    #[arg(long, action = ArgAction::Set, value_parser = BoolishValueParser::new(), num_args = 0..=1,
+        require_equals = true, default_value = "true", default_missing_value = "true", value_name = "BOOL")]
     escape_formulas: bool,
     #[command(flatten)]
     filter: FilterArgs,
@@ -308,15 +310,13 @@ impl ExportEncoder {
     }
 
     fn record(&mut self, fields: &[&str]) -> Result<(), Failure> {
-        let cells = fields.iter().map(|field| match field.as_bytes() {
-            cell @ [b'=' | b'+' | b'-' | b'@', ..] if self.escape_formulas => {
-                Cow::Owned([b"'", cell].concat())
-            }
-            cell => Cow::Borrowed(cell),
-        });
         let mut writer = csv::Writer::from_writer(&mut self.bytes);
-        let written = writer.write_record(cells).map_err(std::io::Error::other);
-        written.and_then(|()| writer.flush()).map_err(Failure::from)
+        for &field in fields {
+            let cell = if self.escape_formulas { formula::escape(field) } else { field.into() };
+            writer.write_field(cell.as_bytes()).map_err(std::io::Error::other)?;
+        }
+        writer.write_record(None::<&[u8]>).map_err(std::io::Error::other)?;
+        Ok(writer.flush()?)
     }
 
     fn flush_to(&mut self, file: Option<&mut AtomicFile>, screen: &mut Screen) -> Result<(), Failure> {

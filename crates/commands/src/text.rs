@@ -4,6 +4,7 @@ use std::fs::File;
 use std::io::{self, Cursor, Read};
 use std::path::Path;
 
+use berth_io::text::ZERO_BYTES;
 use encoding_rs::{Encoding, UTF_8, UTF_16BE, UTF_16LE};
 use encoding_rs_io::DecodeReaderBytesBuilder;
 use memchr::{memchr, memchr_iter};
@@ -12,6 +13,8 @@ use crate::failure::Failure;
 
 /// Maximum size of a file that is read into memory.
 const FILE_BYTES_MAX: usize = 16 << 20;
+/// Number of leading bytes that are searched for a signature, and for zeros.
+const HEAD_BYTES: u64 = 100;
 /// Size of one read.
 const READ_BYTES: usize = 1 << 18;
 
@@ -41,9 +44,9 @@ pub(crate) fn has_extension(path: &Path, extensions: &[&str]) -> bool {
     path.extension().is_some_and(|found| extensions.iter().any(|known| found.eq_ignore_ascii_case(known)))
 }
 
-/// Reads a whole UTF-8 or UTF-16 file.
+/// Reads a whole file in UTF-8, or in UTF-16 with a byte order mark.
 pub fn read_file(path: &Path) -> Result<String, Failure> {
-    read_all(open(path)?).map_err(|e| Failure::file("read", path, &e))
+    read_all(open(path)?, FILE_BYTES_MAX).map_err(|e| Failure::file("read", path, &e))
 }
 
 /// Reads a file that holds a key or a token. `-` is stdin.
@@ -52,15 +55,21 @@ pub fn read_secret(path: &Path) -> Result<berth_azure::Secret, Failure> {
     text.map_err(|e| Failure::file("read", path, &e))
 }
 
-fn read_all(file: Box<dyn Read + Send>) -> io::Result<String> {
+/// Reads a whole file of at most `bytes_max` bytes, which is a multiple of 1 MiB.
+pub(crate) fn read_all(file: Box<dyn Read + Send>, bytes_max: usize) -> io::Result<String> {
     let mut input = Input::new(file, None)?;
-    if input.fill_to(FILE_BYTES_MAX + 1)? {
-        return Err(io::Error::other(format!("it has more than the maximum of {FILE_BYTES_MAX} bytes")));
+    // Unused capacity costs no memory, but growing would hold two copies.
+    let mut bytes = Vec::with_capacity(bytes_max);
+    while input.fill_to(1)? {
+        if bytes.len() + input.buffered().len() > bytes_max {
+            return Err(io::Error::other(format!("it is larger than the limit of {} MiB", bytes_max >> 20)));
+        }
+        bytes.extend_from_slice(input.buffered());
+        input.consume(input.buffered().len());
     }
-    let bytes = input.buffered();
-    str::from_utf8(bytes).map(str::to_owned).map_err(|error| {
-        let line = count_lines(&bytes[..error.valid_up_to()]) + 1;
-        io::Error::other(format!("line {line} is not UTF-8; save the file as UTF-8 or UTF-16"))
+    String::from_utf8(bytes).map_err(|error| {
+        let line = count_lines(&error.as_bytes()[..error.utf8_error().valid_up_to()]) + 1;
+        io::Error::other(format!("line {line} is not UTF-8; save the file as UTF-8"))
     })
 }
 
@@ -84,22 +93,21 @@ pub(crate) struct Input {
 }
 
 impl Input {
-    /// Detects the encoding. A byte order mark overrides `encoding`.
+    /// A byte order mark overrides `encoding`, which is `None` if the command has no `--encoding`.
     pub(crate) fn new(
         mut file: Box<dyn Read + Send>,
         encoding: Option<&'static Encoding>,
     ) -> io::Result<Self> {
         let mut head = Vec::new();
-        file.by_ref().take(4).read_to_end(&mut head)?;
+        file.by_ref().take(HEAD_BYTES).read_to_end(&mut head)?;
         if let Some((_, problem)) = UNSUPPORTED.iter().find(|(signature, _)| head.starts_with(signature)) {
             return Err(io::Error::other(*problem));
         }
-        let detected = match head[..] {
-            [1..=255, 0, 1..=255, 0] => UTF_16LE,
-            [0, 1..=255, 0, 1..=255] => UTF_16BE,
-            _ => UTF_8,
-        };
-        let (encoding, bom_len) = Encoding::for_bom(&head).unwrap_or((encoding.unwrap_or(detected), 0));
+        let advice = if encoding.is_some() { ", or pass --encoding utf-16le or utf-16be" } else { "" };
+        let (encoding, bom_len) = Encoding::for_bom(&head).unwrap_or((encoding.unwrap_or(UTF_8), 0));
+        if head.contains(&0) && ![UTF_16LE, UTF_16BE].contains(&encoding) {
+            return Err(io::Error::other(format!("{ZERO_BYTES}{advice}")));
+        }
         let mut source: Box<dyn Read + Send> = Box::new(Cursor::new(head.split_off(bom_len)).chain(file));
         if encoding != UTF_8 {
             source = Box::new(DecodeReaderBytesBuilder::new().encoding(Some(encoding)).build(source));
@@ -190,14 +198,16 @@ mod tests {
 
     #[test]
     fn whole_files_are_decoded_and_bounded() {
-        let read = |bytes: &'static [u8]| read_all(Box::new(bytes)).map_err(|e| e.to_string());
+        let read =
+            |bytes: &'static [u8]| read_all(Box::new(bytes), FILE_BYTES_MAX).map_err(|e| e.to_string());
         assert_eq!(read(b"\xef\xbb\xbfa\r\nb\rc\n").unwrap(), "a\nb\nc\n");
         assert_eq!(read(b"\xff\xfea\0\xe9\0").unwrap(), "aé");
         assert!(read(b"a\n\xff").unwrap_err().contains("line 2 is not UTF-8"));
+        assert_eq!(read(b"a\0b\0").unwrap_err(), ZERO_BYTES);
         assert!(read(b"PK\x03\x04...").unwrap_err().contains("Excel workbook"));
         let spaces = || io::repeat(b' ').take(FILE_BYTES_MAX as u64);
-        assert_eq!(read_all(Box::new(spaces())).unwrap().len(), FILE_BYTES_MAX);
-        let error = read_all(Box::new(spaces().chain("é".as_bytes()))).unwrap_err();
-        assert!(error.to_string().contains("more than"), "{error}");
+        assert_eq!(read_all(Box::new(spaces()), FILE_BYTES_MAX).unwrap().len(), FILE_BYTES_MAX);
+        let error = read_all(Box::new(spaces().chain("é".as_bytes())), FILE_BYTES_MAX).unwrap_err();
+        assert!(error.to_string().contains("limit of 16 MiB"), "{error}");
     }
 }

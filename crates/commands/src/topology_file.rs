@@ -9,14 +9,13 @@ mod tree;
 mod yaml;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::io;
 use std::path::Path;
 
 use berth_client::v1;
 
 use self::tree::{BYTES_MAX, Parsed, Problem};
 use crate::failure::Failure;
-use crate::text::{Input, count_lines, has_extension, open};
+use crate::text::{self, has_extension, open};
 
 /// The objects of a file, and the routing endpoints of the hubs that set them.
 pub type Desired = (v1::DesiredTopology, BTreeMap<String, v1::Routing>);
@@ -32,25 +31,8 @@ pub(crate) struct Conditional {
 
 /// Reads and parses a file. `-` is stdin.
 pub(crate) fn read_file(path: &Path) -> Result<(Desired, Conditional), Failure> {
-    let text = Input::new(open(path)?, None).and_then(read_text);
-    let text = text.map_err(|error| Failure::file("read", path, &error))?;
+    let text = text::read_all(open(path)?, BYTES_MAX).map_err(|error| Failure::file("read", path, &error))?;
     read_all(&path.display().to_string(), &text).map_err(Failure::refused)
-}
-
-fn read_text(mut input: Input) -> io::Result<String> {
-    // Unused capacity costs no memory, but growing would hold two copies.
-    let mut bytes = Vec::with_capacity(BYTES_MAX);
-    while input.fill_to(1)? {
-        if bytes.len() + input.buffered().len() > BYTES_MAX {
-            return Err(io::Error::other(format!("it is larger than the limit of {} MiB", BYTES_MAX >> 20)));
-        }
-        bytes.extend_from_slice(input.buffered());
-        input.consume(input.buffered().len());
-    }
-    String::from_utf8(bytes).map_err(|error| {
-        let line = count_lines(&error.as_bytes()[..error.utf8_error().valid_up_to()]) + 1;
-        io::Error::other(format!("line {line} is not UTF-8; save the file as UTF-8 or UTF-16"))
-    })
 }
 
 /// Parses `text`. The file name `name` selects the format and appears in errors.

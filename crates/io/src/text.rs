@@ -4,6 +4,7 @@ use std::io::{self, Read};
 use std::path::Path;
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
+use encoding_rs::{DecoderResult, Encoding, UTF_8};
 use zeroize::Zeroizing;
 
 use crate::secret::{KEY_BYTES_MAX, KEY_BYTES_MIN, SECRET_BYTES_MAX, Secret};
@@ -12,17 +13,29 @@ use crate::secret::{KEY_BYTES_MAX, KEY_BYTES_MIN, SECRET_BYTES_MAX, Secret};
 pub const PEM_BYTES_MAX: u64 = 1_024 * 1_024;
 
 pub const CONNECTION_STRING: &str = "a connection string";
+/// The error for a file that has zero bytes, and no byte order mark.
+pub const ZERO_BYTES: &str =
+    "it has zero bytes, so it is probably UTF-16 without a byte order mark; save it as UTF-8";
 const BYTE_ORDER_MARK: char = '\u{feff}';
 
-/// Reads UTF-8 or UTF-16. The result has no byte order marks, and every line end is LF. Blocking.
+/// Reads UTF-8, or UTF-16 with a byte order mark. The result has no such marks, and every line end is LF. Blocking.
 pub fn read(input: &mut dyn Read, bytes_max: u64) -> io::Result<Secret> {
     let bytes = read_bytes(input, bytes_max)?;
-    let text = match bytes.as_slice() {
-        [0xff, 0xfe, ..] | [1..=255, 0, 1..=255, 0, ..] => from_utf16(&bytes, u16::from_le_bytes),
-        [0xfe, 0xff, ..] | [0, 1..=255, 0, 1..=255, ..] => from_utf16(&bytes, u16::from_be_bytes),
-        _ => str::from_utf8(&bytes).ok().and_then(|text| normalize(&mut text.chars().map(Some), bytes.len())),
-    };
-    text.ok_or_else(|| io::Error::other("it is not UTF-8 or UTF-16 text; save it as UTF-8"))
+    if Encoding::for_bom(&bytes).is_none() && bytes.contains(&0) {
+        return Err(io::Error::other(ZERO_BYTES));
+    }
+    let mut decoder = UTF_8.new_decoder();
+    let capacity = decoder.max_utf8_buffer_length(bytes.len()).ok_or(io::ErrorKind::OutOfMemory)?;
+    // The decoder never grows this buffer, which would leave a copy of the secret in memory.
+    let mut decoded = Zeroizing::new(String::with_capacity(capacity));
+    let (result, _) = decoder.decode_to_string_without_replacement(&bytes, &mut decoded, true);
+    let valid = decoded.split('\0').next().unwrap_or_default();
+    let text = normalize(valid);
+    if result != DecoderResult::InputEmpty || valid.len() < decoded.len() {
+        let line = text.expose().matches('\n').count() + 1;
+        return Err(io::Error::other(format!("line {line} is not UTF-8 or UTF-16 text; save it as UTF-8")));
+    }
+    Ok(text)
 }
 
 /// Reads PEM sections without their indentation. Blocking.
@@ -55,26 +68,19 @@ fn read_bytes(input: &mut dyn Read, bytes_max: u64) -> io::Result<Zeroizing<Vec<
     Ok(bytes)
 }
 
-fn from_utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Option<Secret> {
-    let (pairs, []) = bytes.as_chunks() else { return None };
-    normalize(&mut char::decode_utf16(pairs.iter().copied().map(unit)).map(Result::ok), 3 * pairs.len())
-}
-
-/// Returns `None` at an invalid character or a zero.
-fn normalize(characters: &mut dyn Iterator<Item = Option<char>>, bytes_max: usize) -> Option<Secret> {
-    let (mut text, mut is_after_cr) = (Zeroizing::new(String::with_capacity(bytes_max)), false);
-    for character in characters {
-        match character? {
-            '\0' => return None,
+fn normalize(decoded: &str) -> Secret {
+    let (mut text, mut is_after_cr) = (String::with_capacity(decoded.len()), false);
+    for character in decoded.chars() {
+        match character {
             // Each part of a concatenated file can have one.
             BYTE_ORDER_MARK if is_line_start(&text) => {}
             '\n' if is_after_cr => {}
             '\r' => text.push('\n'),
             other => text.push(other),
         }
-        is_after_cr = character == Some('\r');
+        is_after_cr = character == '\r';
     }
-    Some(Secret::new(std::mem::take(&mut text)))
+    Secret::new(text)
 }
 
 fn is_line_start(text: &str) -> bool {
@@ -127,12 +133,34 @@ mod tests {
         for (mark, end) in
             ["", "\u{feff}"].into_iter().flat_map(|mark| ["\n", "\r\n", "\r"].map(|end| (mark, end)))
         {
-            for bytes in encodings(&format!("{mark}one{end}{end}{mark}  twö🔑{end}")) {
+            let files = encodings(&format!("{mark}one{end}{end}{mark}  twö🔑{end}"));
+            for bytes in if mark.is_empty() { &files[..1] } else { &files } {
                 assert_eq!(read(&mut bytes.as_slice(), 100).unwrap().expose(), "one\n\n  twö🔑\n");
             }
             let joined = encodings(&format!("{mark}  -----A B-----{end}")).concat();
             assert_eq!(read_pem(&mut joined.as_slice()).unwrap().expose(), "-----A B-----\n".repeat(3));
         }
+    }
+
+    #[test]
+    fn utf16_without_a_mark_is_named_as_the_cause() {
+        for bytes in &encodings("ключ = 1\n")[1..] {
+            assert_eq!(read(&mut bytes.as_slice(), 100).unwrap_err().to_string(), ZERO_BYTES);
+        }
+    }
+
+    #[test]
+    fn utf16_that_grows_in_utf8_is_read_whole() {
+        let text = "東京".repeat(1_000);
+        for bytes in encodings(&format!("\u{feff}{text}")) {
+            assert_eq!(read(&mut bytes.as_slice(), 10_000).unwrap().expose(), text);
+        }
+    }
+
+    #[test]
+    fn invalid_text_is_located_but_not_quoted() {
+        let error = read(&mut &b"a\r\nb\rcaf\xe9"[..], 100).unwrap_err();
+        assert_eq!(error.to_string(), "line 3 is not UTF-8 or UTF-16 text; save it as UTF-8");
     }
 
     #[test]

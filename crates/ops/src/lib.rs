@@ -3,6 +3,7 @@
 //! They make their calls through a [`Caller`](berth_proto::method::Caller). This Rust API is internal.
 
 pub mod action;
+pub mod formula;
 pub mod hub_name;
 pub mod position;
 pub mod read;

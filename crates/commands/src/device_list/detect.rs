@@ -6,7 +6,7 @@ use std::io;
 use berth_core::{DeviceId, HubName};
 use serde::de::IgnoredAny;
 
-use super::entry::{has_hub_or_key, is_rounded};
+use super::entry::{ENCODING_ADVICE, has_hub_or_key, is_rounded};
 use super::header::{Column, Header, normalize, split};
 use super::{
     FileFormat, LINE_BYTES_MAX, Options, Purpose, Warnings, decode, document, row_numbers, trim, unquote,
@@ -87,10 +87,15 @@ pub(super) fn sample(input: &mut Input) -> io::Result<Vec<Line>> {
     {}
     let bytes = input.buffered();
     let lines = bytes[..bytes.len().min(LINE_BYTES_MAX)].split(|byte| *byte == b'\n').take(SAMPLE_LINES);
-    let muted = Warnings::default();
-    let lines =
-        (input.line()..).zip(lines).map(|(number, line)| Line { number, text: decode(line, &muted).into() });
+    let lines = (input.line()..).zip(lines).map(|(number, line)| Line { number, text: decode(line).into() });
     Ok(lines.filter(|line| !trim(&line.text).is_empty()).collect())
+}
+
+/// Returns the end of an error about the layout, which a header in another encoding may have caused.
+pub(super) fn encoding_hint(sample: &[Line]) -> String {
+    let line = sample.iter().find(|line| line.text.contains(char::REPLACEMENT_CHARACTER));
+    line.map(|line| format!("; line {} also cannot be decoded, so {ENCODING_ADVICE}", line.number))
+        .unwrap_or_default()
 }
 
 /// Returns true for a comment or a Markdown code fence. Neither is a valid ID.

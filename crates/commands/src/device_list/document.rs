@@ -85,6 +85,8 @@ pub(super) struct Document {
     key: Option<String>,
     /// The current record, or the syntax error that ended the document.
     current: Result<String, String>,
+    /// The text since the previous record is valid UTF-8.
+    is_utf8: bool,
 }
 
 impl Document {
@@ -98,6 +100,7 @@ impl Document {
             records: 0,
             key: None,
             current: Ok(String::new()),
+            is_utf8: true,
         }
     }
 
@@ -116,6 +119,10 @@ impl Document {
         }
     }
 
+    pub(super) fn is_utf8(&self) -> bool {
+        self.is_utf8
+    }
+
     pub(super) fn entry(&self, options: &Options, warnings: &Warnings) -> Result<Entry<'_>, String> {
         let text = self.current.as_ref().map_err(String::clone)?;
         json::parse(text, self.key.as_deref(), options, warnings)
@@ -123,7 +130,7 @@ impl Document {
     }
 
     fn next_record(&mut self, warnings: &Warnings) -> Result<Option<u64>, ReadError> {
-        (self.key, self.current) = (None, Ok(String::new()));
+        (self.key, self.current, self.is_utf8) = (None, Ok(String::new()), true);
         loop {
             match (self.open.last().copied(), self.peek()?) {
                 (None, None) if self.has_next_page => {
@@ -152,7 +159,7 @@ impl Document {
                 (None, Some(b'{')) | (Some(Container::Array), _) => break,
                 (None, _) => return syntax("invalid JSON: expected `{` or `[`"),
                 (Some(Container::Wrapper), _) => {
-                    let key = self.read_key(warnings)?;
+                    let key = self.read_key()?;
                     let is_list = LIST_KEYS.contains(&key.as_str());
                     self.has_list |= is_list;
                     match self.peek()? {
@@ -160,19 +167,19 @@ impl Document {
                         Some(b'{') if is_list => self.enter(Container::DeviceMap)?,
                         _ if is_list => return syntax("the device list must be a JSON array or object"),
                         Some(b'"') if PAGE_KEYS.contains(&header::normalize(&key).as_str()) => {
-                            self.has_next_page |= self.read_value(warnings)? != r#""""#;
+                            self.has_next_page |= self.read_value()? != r#""""#;
                         }
-                        _ => drop(self.read_value(warnings)?),
+                        _ => drop(self.read_value()?),
                     }
                 }
                 (Some(Container::DeviceMap), _) => {
-                    self.key = Some(self.read_key(warnings)?);
+                    self.key = Some(self.read_key()?);
                     break;
                 }
             }
         }
         let line = self.input.line();
-        self.current = Ok(self.read_value(warnings)?);
+        self.current = Ok(self.read_value()?);
         self.records += 1;
         Ok(Some(line))
     }
@@ -201,8 +208,8 @@ impl Document {
         }
     }
 
-    fn read_key(&mut self, warnings: &Warnings) -> Result<String, ReadError> {
-        match (serde_json::from_str(&self.read_value(warnings)?), self.peek()?) {
+    fn read_key(&mut self) -> Result<String, ReadError> {
+        match (serde_json::from_str(&self.read_value()?), self.peek()?) {
             (Ok(key), Some(b':')) => {
                 self.input.consume(1);
                 Ok(key)
@@ -211,7 +218,7 @@ impl Document {
         }
     }
 
-    fn read_value(&mut self, warnings: &Warnings) -> Result<String, ReadError> {
+    fn read_value(&mut self) -> Result<String, ReadError> {
         let too_long = || syntax(format!("a JSON value is longer than {VALUE_BYTES_MAX} bytes"));
         let mut has_more = true;
         loop {
@@ -221,7 +228,8 @@ impl Document {
             match parsed {
                 // A number at the end of the buffer may continue.
                 Some(Ok(_)) if len < bytes.len() || !has_more => {
-                    let text = decode(&bytes[..len], warnings).into_owned();
+                    self.is_utf8 &= str::from_utf8(&bytes[..len]).is_ok();
+                    let text = decode(&bytes[..len]).into_owned();
                     self.input.consume(len);
                     return if text.len() > VALUE_BYTES_MAX { too_long() } else { Ok(text) };
                 }

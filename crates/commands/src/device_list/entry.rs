@@ -1,11 +1,15 @@
 //! The entries of a device list, and the value rules that all layouts share.
 
 use std::borrow::Cow;
+use std::fmt::Display;
 
+use encoding_rs::Encoding;
 use serde_json::value::RawValue;
 
 use super::{Options, Purpose, redact};
 
+pub(super) const ENCODING_ADVICE: &str = "name the file's encoding with --encoding, such as windows-1252, or save \
+    the file as UTF-8 (\"CSV UTF-8\" in Excel)";
 const EDGE_SCOPE: &str = "ms-azure-iot-edge:";
 
 /// One row, line or JSON record.
@@ -49,9 +53,49 @@ pub(crate) struct Device<'a> {
     pub(crate) is_job_error: bool,
     /// One bit for each of the first 64 cells of a table row that is empty.
     pub(crate) blank_cells: u64,
+    /// The file's encoding, if U+FFFD in this record can stand for bytes that are invalid in it.
+    pub(crate) lossy_encoding: Option<&'static Encoding>,
 }
 
 impl Device<'_> {
+    /// Refuses a value of this record that could not be decoded. `name` describes the value.
+    pub(crate) fn check_decoded(&self, name: impl Display, value: &str) -> Result<(), String> {
+        match self.lossy_encoding {
+            Some(encoding) if value.contains(char::REPLACEMENT_CHARACTER) => {
+                Err(redact(&format!("{name} `{value:.40}` is not {}; {ENCODING_ADVICE}", encoding.name())))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Applies [`Self::check_decoded`] to the fields that the command uses.
+    pub(super) fn check_used_fields(&self, purpose: Purpose) -> Result<(), String> {
+        self.check_decoded("the ID", &self.id)?;
+        if purpose != Purpose::DeviceIds {
+            self.check_decoded("the registration ID", &self.registration_id)?;
+        }
+        if purpose != Purpose::Import {
+            return Ok(());
+        }
+        for (name, value) in [
+            ("the hub", &self.hub),
+            ("the status", &self.status),
+            ("the scope", &self.scope),
+            ("the stamp", &self.stamp),
+            ("the revision", &self.revision),
+            ("the origin", &self.mapping_origin),
+            ("the evidence source", &self.evidence_source),
+            ("the evidence time", &self.evidence_time),
+        ] {
+            self.check_decoded(name, value)?;
+        }
+        for (key, value) in self.labels.iter().flatten() {
+            self.check_decoded("the label key", key)?;
+            self.check_decoded(format_args!("label `{key:.63}`: the value"), value)?;
+        }
+        Ok(())
+    }
+
     /// Derives the IoT Edge role from a device scope, which Azure PowerShell prints as `Scope`.
     pub(super) fn apply_edge_scope(&mut self, device_scope: &str) {
         let is_misplaced = self.scope.starts_with(EDGE_SCOPE);

@@ -2,7 +2,7 @@
 
 use berth_io::shell;
 use clap::{Args, ValueEnum};
-use encoding_rs::Encoding;
+use encoding_rs::{Encoding, UTF_8};
 
 const HEADING: &str = "Device list";
 
@@ -29,7 +29,7 @@ pub(crate) struct ListArgs {
     /// Column names for a table without a header, such as device_id,hub
     #[arg(long, value_name = "NAMES", help_heading = HEADING)]
     pub(super) columns: Option<String>,
-    /// Text encoding, such as windows-1251; detected by default
+    /// Text encoding, such as windows-1251, of a file without a byte order mark; defaults to UTF-8
     #[arg(long, value_name = "NAME", value_parser = parse_encoding, help_heading = HEADING)]
     pub(super) encoding: Option<&'static Encoding>,
     /// Accept IDs that look like rounded numbers, such as 3.52099E+14
@@ -91,6 +91,11 @@ pub(crate) struct Options {
 }
 
 impl Options {
+    /// The encoding of a file without a byte order mark.
+    pub(super) fn encoding(&self) -> &'static Encoding {
+        self.args.encoding.unwrap_or(UTF_8)
+    }
+
     /// The flag that makes this command read each line as one ID.
     pub(super) fn literal_flag(&self) -> &'static str {
         if self.purpose == Purpose::Import { "--format ids" } else { "--ids-format ids" }

@@ -4,6 +4,7 @@ use std::borrow::Cow;
 use std::io::{self, Read};
 
 use berth_core::counted;
+use berth_ops::formula::unescape;
 use csv::{ByteRecord, ReaderBuilder};
 
 use super::entry::{check_not_rounded, check_single_value, parse_labels};
@@ -118,7 +119,7 @@ impl Table {
 
     fn is_filler(&self) -> bool {
         let bytes = self.row.as_slice().trim_ascii();
-        bytes.is_empty() || (self.row.len() == 1 && str::from_utf8(bytes).is_ok_and(detect::is_comment))
+        bytes.is_empty() || (self.row.len() == 1 && detect::is_comment(&decode(bytes)))
     }
 
     fn is_rule(&self) -> bool {
@@ -127,8 +128,7 @@ impl Table {
 
     /// Detects the header of the next file in a concatenation. A lone `id` is a device.
     fn repeats_header(&self) -> bool {
-        let is_name =
-            |cell: &[u8], name: &String| str::from_utf8(cell).is_ok_and(|cell| unquote(trim(cell)) == name);
+        let is_name = |cell: &[u8], name: &String| unquote(trim(&decode(cell))) == name;
         self.row.get(self.id_at).is_some_and(|id| {
             id.trim_ascii_end().last() == self.header.names[self.id_at].as_bytes().last()
                 || id.ends_with(b"\"")
@@ -158,6 +158,10 @@ impl Table {
         Ok(())
     }
 
+    pub(super) fn is_utf8(&self) -> bool {
+        self.row.as_slice().is_ascii() || self.row.iter().all(|cell| str::from_utf8(cell).is_ok())
+    }
+
     pub(super) fn entry(&self, options: &Options, warnings: &Warnings) -> Result<Entry<'_>, String> {
         self.check_shape()?;
         let (mut device, mut enabled) = (Device::default(), Cow::Borrowed(""));
@@ -165,10 +169,7 @@ impl Table {
         let (mut device_scope, mut job_error_fields) = (Cow::Borrowed(""), 0);
         for (at, (column, bytes)) in (0..).zip(self.header.columns.iter().zip(&self.row)) {
             device.blank_cells |= u64::from(bytes.trim_ascii().is_empty()).unbounded_shl(at);
-            let text = || match decode(bytes, warnings) {
-                Cow::Borrowed(text) => Cow::Borrowed(text.trim()),
-                Cow::Owned(text) => Cow::Owned(text.trim().to_owned()),
-            };
+            let text = || cell(bytes, |text| unescape(text.trim()));
             match column {
                 Column::Id => device.id = text(),
                 Column::Hub => device.hub = text(),
@@ -190,15 +191,17 @@ impl Table {
                 }
                 Column::ErrorMessage => drop(device.note_error(&text())),
                 Column::Labels => {
-                    let text = if self.is_export { decode(bytes, warnings) } else { text() };
-                    let labels = parse_labels(text.trim_start())?;
+                    let text =
+                        if self.is_export { cell(bytes, |text| unescape(text.trim_start())) } else { text() };
+                    let labels = parse_labels(&text)?;
                     if !self.is_export && labels.iter().any(|(_, value)| crate::parse::is_label_list(value)) {
                         warnings.once("read a list in `labels` as one label; separate labels with `;`");
                     }
                     device.labels.get_or_insert_default().extend(labels);
                 }
                 Column::Label(key) => {
-                    let (labels, value) = (device.labels.get_or_insert_default(), text());
+                    // No export has this column, and a label value may start with `'` and a space.
+                    let (labels, value) = (device.labels.get_or_insert_default(), cell(bytes, str::trim));
                     if !value.is_empty() {
                         labels.push((key.clone(), value.into_owned()));
                     }
@@ -218,5 +221,13 @@ impl Table {
             check_single_value(&device.id, options)?;
         }
         Ok(Skip::classify(&module_id, &import_mode)?.map_or(Entry::Device(device), Entry::Skipped))
+    }
+}
+
+/// Decodes a cell, and returns the part that `clean` selects.
+fn cell(bytes: &[u8], clean: impl Fn(&str) -> &str) -> Cow<'_, str> {
+    match decode(bytes) {
+        Cow::Borrowed(text) => clean(text).into(),
+        Cow::Owned(text) => clean(&text).to_owned().into(),
     }
 }

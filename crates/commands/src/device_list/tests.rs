@@ -58,15 +58,16 @@ fn every_layout_is_read_in_every_encoding() {
         for (line_end, read_size) in [("\n", 4_096), ("\r\n", 1), ("\r\n", 4_096), ("\r", 3)] {
             let text = layout.replace('\n', line_end);
             let marked = format!("\u{feff}{text}");
-            for bytes in [
-                text.as_bytes().to_vec(),
-                marked.as_bytes().to_vec(),
-                marked.encode_utf16().flat_map(u16::to_le_bytes).collect(),
-                marked.encode_utf16().flat_map(u16::to_be_bytes).collect(),
-                text.encode_utf16().flat_map(u16::to_le_bytes).collect(),
-                encoding_rs::WINDOWS_1252.encode(&text).0.into_owned(),
+            for (bytes, flags) in [
+                (text.as_bytes().to_vec(), ""),
+                (marked.as_bytes().to_vec(), ""),
+                (marked.as_bytes().to_vec(), "--encoding windows-1251"),
+                (marked.encode_utf16().flat_map(u16::to_le_bytes).collect(), ""),
+                (marked.encode_utf16().flat_map(u16::to_be_bytes).collect(), ""),
+                (text.encode_utf16().flat_map(u16::to_le_bytes).collect(), "--encoding utf-16le"),
+                (encoding_rs::WINDOWS_1252.encode(&text).0.into_owned(), "--encoding windows-1252"),
             ] {
-                let mut list = open(&bytes, Purpose::Import, "", read_size).expect(&text);
+                let mut list = open(&bytes, Purpose::Import, flags, read_size).expect(&text);
                 assert_eq!(list.advance().unwrap(), Some(line), "{text:?}");
                 let Entry::Device(device) = list.entry().expect(&text) else { panic!("{text:?}") };
                 assert_eq!((&*device.id, &*device.hub), ("a,1;2", "h.x"), "{text:?}");
@@ -75,6 +76,106 @@ fn every_layout_is_read_in_every_encoding() {
             }
         }
     }
+}
+
+/// Returns the IDs and the labels of the first entry, as an import reads them.
+fn first_entry(bytes: &[u8], flags: &str) -> Result<String, String> {
+    let mut list = open(bytes, Purpose::Import, flags, usize::MAX).map_err(|error| error.to_string())?;
+    list.advance().unwrap();
+    let Entry::Device(device) = list.entry()? else { panic!("skipped") };
+    let labels = labels_text(device.labels.iter().flatten().map(|(key, value)| (key, value)));
+    Ok(format!("{}|{}|{labels}", device.id, device.registration_id))
+}
+
+#[test]
+fn used_value_that_is_not_utf8_is_refused() {
+    for text in [
+        "device_id,label.city\na,Москва",
+        "device_id,labels\na,city=Москва",
+        "device_id,hub\na,Москва",
+        "a1Москва\na2",
+        r#"{"device_id":"a","labels":{"city":"Москва"}}"#,
+        r#"[{"device_id":"a","labels":{"city":"Москва"}}]"#,
+    ] {
+        for flags in ["", "--encoding utf-8"] {
+            let error = first_entry(&encoding_rs::WINDOWS_1251.encode(text).0, flags).unwrap_err();
+            assert!(error.contains("is not UTF-8") && error.ends_with(entry::ENCODING_ADVICE), "{error}");
+        }
+    }
+}
+
+#[test]
+fn unused_text_needs_no_encoding() {
+    for text in [
+        "Отчёт\ndevice_id,Город,label.k\n# Январь\ndevice_id,Город,label.k\na,Москва,v",
+        r#"{"device_id":"a","note":"Москва","labels":{"k":"v"}}"#,
+        r#"[{"device_id":"a","tags":{"city":"Москва"},"labels":{"k":"v"}}]"#,
+    ] {
+        assert_eq!(first_entry(&encoding_rs::WINDOWS_1251.encode(text).0, "").unwrap(), "a||k=v", "{text}");
+    }
+}
+
+#[test]
+fn list_of_ids_ignores_the_encoding_of_labels() {
+    let file = b"{\"device_id\":\"a\",\"labels\":{\"city\":\"M\xfcnchen\"}}";
+    let mut list = open(file, Purpose::DeviceIds, "", usize::MAX).unwrap();
+    assert_eq!(list.next_id().unwrap(), Some((1, Ok("a".to_owned()))));
+}
+
+#[test]
+fn value_that_is_invalid_in_the_named_encoding_is_refused() {
+    let error = first_entry(b"device_id,label.city\na,M\xfc\xfc", "--encoding shift_jis").unwrap_err();
+    assert!(error.contains("is not Shift_JIS"), "{error}");
+}
+
+#[test]
+fn replacement_character_in_utf8_is_a_value() {
+    assert_eq!(first_entry("device_id,labels\na,k=\u{fffd}".as_bytes(), "").unwrap(), "a||k=\u{fffd}");
+}
+
+#[test]
+fn header_that_is_not_utf8_is_named_as_a_cause() {
+    let error = first_entry(b"Ger\xe4t;Hub\na;h.x", "--id-column Gerät").unwrap_err();
+    assert!(error.contains("line 1 also cannot be decoded") && error.contains("--encoding"), "{error}");
+}
+
+#[test]
+fn utf16_without_a_mark_is_named_as_the_cause() {
+    for text in ["device_id\na", "Отчёт\ndevice_id\na"] {
+        for unit in [u16::to_le_bytes, u16::to_be_bytes] {
+            let error = first_entry(&Vec::from_iter(text.encode_utf16().flat_map(unit)), "").unwrap_err();
+            assert!(
+                error.contains("UTF-16 without a byte order mark") && error.contains("--encoding"),
+                "{error}"
+            );
+        }
+    }
+}
+
+#[test]
+fn escaped_ids_are_read_in_every_list() {
+    for (text, flags, expected) in [
+        ("' =2\n' +49\n' -a\n' @b\n'=2", "", "1:=2 2:+49 3:-a 4:@b 5:'=2"),
+        ("' =2\n\"' +a,b\"", "--ids-format ids", "1:=2 2:+a,b"),
+        ("' =2;\n' +49;", "", "1:=2 2:+49"),
+        ("hub;Device ID\nh.x;' =2\nh.x;'=2", "", "2:=2 3:'=2"),
+        ("serial,x\n' +49,1", "--id-column serial", "2:+49"),
+        ("' +49,h.x", "--columns device_id,hub", "1:+49"),
+    ] {
+        for purpose in [Purpose::Import, Purpose::DeviceIds] {
+            assert_eq!(ids(text, purpose, flags), expected, "{text:?}");
+        }
+    }
+    assert!(ids("' a", Purpose::DeviceIds, "").starts_with("1!"));
+    assert!(
+        ids("' +49,h.x\ndevice_id,hub\nz1,h.x", Purpose::Import, "").contains("line 1 looks like a device")
+    );
+}
+
+#[test]
+fn only_columns_of_an_export_are_unescaped() {
+    let text = b"labels,label.n,registration_id,device_id\n' -k=' =v,' =w,' -r,' -a";
+    assert_eq!(first_entry(text, "").unwrap(), "-a|-r|-k=' =v;n=' =w");
 }
 
 #[test]

@@ -96,6 +96,7 @@ pub(super) fn tag_labels(
             match serde_json::from_str(json).map_err(|_| INVALID_TAGS)? {
                 Value::Null => continue,
                 Value::String(text) => {
+                    device.check_decoded(format_args!("tag `{tag}`: the value"), &text)?;
                     Labels::parse([(label, &text)]).map_err(|e| e.to_string()).map(|_| text)
                 }
                 scalar => Ok(scalar.to_string()),
