@@ -41,8 +41,7 @@ impl Operation {
     }
 
     pub fn over(channel: Channel, id: &str) -> Self {
-        let mut request = FollowRequest::default();
-        request.device_id = id.to_owned();
+        let request = FollowRequest { device_id: id.to_owned(), ..Default::default() };
         Self {
             client: FollowServiceClient::new(channel),
             request,

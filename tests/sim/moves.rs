@@ -164,8 +164,7 @@ pub async fn point_group(azure: &Azure, migration: &v1::Migration) {
 }
 
 async fn nudge_with_disconnects(operator: &Client, name: String) {
-    let mut request = v1::SetNudgeRequest::default();
-    request.name = name;
+    let mut request = v1::SetNudgeRequest { name, ..Default::default() };
     request.nudge.insert(v1::Nudge::default()).disconnect_seconds = DISCONNECT_SECONDS;
     if let Err(error) = operator.set_nudge(request).await {
         assert!(is_refusal(&error), "{error}");
@@ -216,8 +215,10 @@ async fn run_command(operator: &Client, order: Move) -> Result<v1::Migration, Er
         }
         _ => {
             let latest = operator.migrations(v1::ListMigrationsRequest::default()).await?.migrations.pop();
-            let mut request = v1::StartRollbackRequest::default();
-            request.name = latest.map_or_else(|| "migrations/1".to_owned(), |migration| migration.name);
+            let mut request = v1::StartRollbackRequest {
+                name: latest.map_or_else(|| "migrations/1".to_owned(), |migration| migration.name),
+                ..Default::default()
+            };
             let options = request.options.insert(v1::RollbackOptions::default());
             (options.at_once, options.follow) = (step.object == 1, step.object == 2);
             operator.start_rollback(request).await?.migration

@@ -12,16 +12,14 @@ use crate::screen::Screen;
 /// The command must also work without a leader.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Returns the default if the leader does not respond, or is too old to know the call. `migration` may be empty.
+/// Returns the default if the leader does not respond. `migration` may be empty.
 pub(crate) async fn read(client: &Client, migration: &str) -> v1::GetObservationsResponse {
-    let mut request = v1::GetObservationsRequest::default();
-    migration.clone_into(&mut request.migration);
+    let request = v1::GetObservationsRequest { migration: migration.to_owned() };
     client.with_deadline(TIMEOUT).observations(request).await.unwrap_or_default()
 }
 
 pub(crate) async fn explain(client: &Client, device: &str) -> Option<v1::ExplainDeviceResponse> {
-    let mut request = v1::ExplainDeviceRequest::default();
-    device.clone_into(&mut request.device_id);
+    let request = v1::ExplainDeviceRequest { device_id: device.to_owned() };
     client.with_deadline(TIMEOUT).explain_device(request).await.ok()
 }
 

@@ -46,9 +46,11 @@ pub struct NudgeInput {
 impl NudgeInput {
     /// Returns `None` if no field is set.
     pub fn into_message(self) -> Option<v1::Nudge> {
-        let mut nudge = v1::Nudge::default();
-        (nudge.method, nudge.property) = (self.method.unwrap_or_default(), self.property.unwrap_or_default());
-        nudge.disconnect_seconds = self.disconnect_seconds.map_or(0, NonZeroU32::get);
+        let nudge = v1::Nudge {
+            method: self.method.unwrap_or_default(),
+            property: self.property.unwrap_or_default(),
+            disconnect_seconds: self.disconnect_seconds.map_or(0, NonZeroU32::get),
+        };
         (nudge != v1::Nudge::default()).then_some(nudge)
     }
 }
@@ -67,15 +69,13 @@ pub struct RollbackInput {
 
 impl RollbackInput {
     fn into_message(self) -> v1::RollbackOptions {
-        let mut options = v1::RollbackOptions::default();
-        (options.at_once, options.follow) = (self.now, self.follow);
-        options.nudge = self.nudge.and_then(NudgeInput::into_message);
-        options
+        let nudge = self.nudge.and_then(NudgeInput::into_message);
+        v1::RollbackOptions { at_once: self.now, follow: self.follow, nudge }
     }
 
     pub async fn plan<C: Caller>(&self, caller: &C, name: &str) -> Result<RollbackPlan, C::Error> {
-        let mut request = v1::PlanRollbackRequest::default();
-        (request.name, request.options) = (name.to_owned(), Some(self.clone().into_message()));
+        let request =
+            v1::PlanRollbackRequest { name: name.to_owned(), options: Some(self.clone().into_message()) };
         Ok(RollbackPlan::new(&caller.call(request).await?))
     }
 }
@@ -135,7 +135,7 @@ impl Action {
             Self::Resume => call!(ResumeMigrationRequest {}, |_| done::RESUMED),
             Self::Cancel => call!(CancelMigrationRequest {}, |after| done::cancelled(after)),
             Self::RollBack(input) => match input.into_message() {
-                // Nodes of earlier releases have only this call.
+                // The audit log and the metrics name a plain rollback by this call.
                 v1::RollbackOptions { at_once, follow: false, nudge: None, .. } => {
                     call!(RollBackMigrationRequest { at_once }, |_| done::ROLLING_BACK)
                 }

@@ -1795,7 +1795,7 @@ pub mod forward_response {
         /// Result of an allocation.
         #[prost(message, tag = "5")]
         Allocated(super::Allocated),
-        /// The sampled enrollments.
+        /// Acknowledges `read_enrollments`.
         #[prost(message, tag = "7")]
         EnrollmentsRead(super::EnrollmentsRead),
         /// Reasons that members have not arrived.
@@ -1933,48 +1933,12 @@ pub struct MoveSurveyed {
         ::prost::alloc::string::String,
     >,
 }
-/// Learns missing registration IDs. Only nodes of earlier releases set its fields, and get an empty sample.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ReadEnrollments {
-    /// Device IDs; at most 50.
-    #[prost(string, repeated, tag = "1")]
-    pub device_ids: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// Hubs to probe instead; at most 8.
-    #[prost(string, repeated, tag = "2")]
-    pub hubs: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-}
-/// The sampled enrollments.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct EnrollmentsRead {
-    /// One result per enrollment read.
-    #[prost(message, repeated, tag = "1")]
-    pub read: ::prost::alloc::vec::Vec<EnrollmentRead>,
-    /// Reason that some enrollments could not be read, or empty.
-    #[prost(string, tag = "2")]
-    pub trouble: ::prost::alloc::string::String,
-    /// Whether each probed hub responded. A hub is absent if the leader could not tell.
-    #[prost(btree_map = "string, bool", tag = "3")]
-    pub responding: ::prost::alloc::collections::BTreeMap<
-        ::prost::alloc::string::String,
-        bool,
-    >,
-}
-/// Result of sampling one enrollment.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct EnrollmentRead {
-    /// Device ID.
-    #[prost(string, tag = "1")]
-    pub device_id: ::prost::alloc::string::String,
-    /// Conflict that prevents DPS from reassigning the device, if any.
-    #[prost(enumeration = "super::v1::PlanConflictClass", tag = "2")]
-    pub against: i32,
-    /// Number of messages queued for the device. Unset if the hub did not report it.
-    #[prost(uint64, optional, tag = "3")]
-    pub messages: ::core::option::Option<u64>,
-    /// True if the individual enrollment has no reprovisioning policy.
-    #[prost(bool, tag = "4")]
-    pub lacks_policy: bool,
-}
+/// Learns missing registration IDs.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ReadEnrollments {}
+/// Acknowledges `ReadEnrollments`.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct EnrollmentsRead {}
 /// Requests the reasons that members have not arrived.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ReadHindrances {

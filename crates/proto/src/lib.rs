@@ -1,7 +1,7 @@
 //! Berth's wire and disk formats.
 //!
-//! Messages and services are generated from `proto/` by `tests/protogen`. [`v1`] is the public API and allows only
-//! additive changes. [`internal`] is for peers, the log and the disk.
+//! Messages and services are generated from `proto/` by `tests/protogen`. [`v1`] is the public API. Its messages
+//! can gain fields, so end a struct literal with `..Default::default()`. [`internal`] is for peers, the log and the disk.
 //!
 //! The other modules convert core types to messages ([`convert`]), gRPC statuses ([`error`]), opaque tokens
 //! ([`token`]) and stored bytes ([`disk`]). `follow` has the retry rules that nodes and clients share. This crate

@@ -148,16 +148,9 @@ impl Api {
                 let response = self.allocator().handle_forwarded(&request).await?;
                 peer::forward_response::Answer::Allocated(response)
             }
-            Some(peer::forward_request::Call::ReadEnrollments(request)) => {
-                // An empty request comes from `learn_registrations`. Only older nodes send other requests.
-                if request == peer::ReadEnrollments::default() {
-                    self.reconciler.learn_registrations().await;
-                }
-                let trouble = "this node is older than the leader; plan at an upgraded node".to_owned();
-                peer::forward_response::Answer::EnrollmentsRead(peer::EnrollmentsRead {
-                    trouble,
-                    ..Default::default()
-                })
+            Some(peer::forward_request::Call::ReadEnrollments(_)) => {
+                self.reconciler.learn_registrations().await;
+                peer::forward_response::Answer::EnrollmentsRead(peer::EnrollmentsRead {})
             }
             Some(peer::forward_request::Call::SurveyMove(request)) => {
                 peer::forward_response::Answer::MoveSurveyed(self.migrator.survey(request).await)

@@ -36,8 +36,7 @@ pub(crate) async fn waiting(
 
 /// The result is empty without a leader.
 pub(crate) async fn observations(rpc: &Rpc, migration: &v1::Migration) -> v1::GetObservationsResponse {
-    let mut request = v1::GetObservationsRequest::default();
-    request.migration.clone_from(&migration.name);
+    let request = v1::GetObservationsRequest { migration: migration.name.clone() };
     rpc.clone().with_timeout(LEADER_TIMEOUT_MS).call(request).await.unwrap_or_default()
 }
 
@@ -50,8 +49,7 @@ pub(crate) async fn observe_migration(
 }
 
 pub(crate) async fn explain(rpc: &Rpc, device: &str) -> Option<v1::ExplainDeviceResponse> {
-    let mut request = v1::ExplainDeviceRequest::default();
-    device.clone_into(&mut request.device_id);
+    let request = v1::ExplainDeviceRequest { device_id: device.to_owned() };
     rpc.clone().with_timeout(LEADER_TIMEOUT_MS).call(request).await.ok()
 }
 
@@ -79,13 +77,9 @@ impl Planner for ListPlanner<'_> {
         if nudge.is_none() {
             return self.rpc.call_at(PLAN_MIGRATION, &requests).await;
         }
-        let requests = Vec::from_iter(requests.into_iter().map(|plan| {
-            let mut request = v1::PlanWithNudgeRequest::default();
-            request.plan = Some(plan);
-            // Only the first request carries the nudge.
-            request.nudge = nudge.take();
-            request
-        }));
+        // Only the first request carries the nudge.
+        let wrap = |plan| v1::PlanWithNudgeRequest { plan: Some(plan), nudge: nudge.take() };
+        let requests = Vec::from_iter(requests.into_iter().map(wrap));
         self.rpc.call_at(PLAN_WITH_NUDGE, &requests).await
     }
 }

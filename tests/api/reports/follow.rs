@@ -27,9 +27,8 @@ async fn send(
     token: &[u8],
     seen: HubObservation,
 ) -> Result<FollowResponse, Status> {
-    let mut request = FollowRequest::default();
-    request.device_id = device.to_owned();
-    request.token = token.to_vec().into();
+    let mut request =
+        FollowRequest { device_id: device.to_owned(), token: token.to_vec().into(), ..Default::default() };
     request.set_observation(seen);
     Ok(FollowServiceClient::new(channel).follow(request).await?.into_inner())
 }
@@ -144,9 +143,7 @@ async fn damaged_foreign_and_misused_tokens_are_refused() {
 }
 
 async fn start_weakly(node: &RunningNode, device: &str, first_step: Option<v1::Consistency>) -> Status {
-    let mut request = FollowRequest::default();
-    request.device_id = device.to_owned();
-    request.first_step = first_step;
+    let request = FollowRequest { device_id: device.to_owned(), first_step, ..Default::default() };
     FollowServiceClient::new(node.channel()).follow(request).await.unwrap_err()
 }
 

@@ -119,8 +119,7 @@ async fn diagnosis_names_the_blocker_of_a_member_that_has_had_no_check() {
     bed.berth(&format!("evacuate {A} --to {B} --source-lost --reason test")).await;
     bed.within(1, async || !bed.json("migrate status 1").await["blocker"].is_null()).await;
     for id in ids("unit-", 1_000).step_by(100) {
-        let mut request = v1::ExplainDeviceRequest::default();
-        request.device_id = id;
+        let request = v1::ExplainDeviceRequest { device_id: id };
         let next_step = bed.client.explain_device(request).await.unwrap().next_step;
         assert!(next_step.contains("enrollment-group update"), "{next_step}");
     }
@@ -130,8 +129,7 @@ async fn diagnosis_names_the_blocker_of_a_member_that_has_had_no_check() {
 #[tokio::test]
 async fn explanation_makes_no_azure_call() {
     let bed = AzureBed::with_individuals(1).await;
-    let mut request = v1::ExplainDeviceRequest::default();
-    request.device_id = ID.to_owned();
+    let request = v1::ExplainDeviceRequest { device_id: ID.to_owned() };
     let before = bed.count_calls("");
     assert_eq!(bed.client.explain_device(request).await.unwrap().kind, "NOT_CHECKED");
     assert_eq!(bed.count_calls(""), before);

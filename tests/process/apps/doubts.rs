@@ -53,8 +53,7 @@ impl Fleet {
 
     /// Returns the reasons that `Follow`, a Rust app and the agent get.
     async fn reasons(&self, id: &str) -> [String; 3] {
-        let mut request = FollowRequest::default();
-        request.device_id = id.to_owned();
+        let request = FollowRequest { device_id: id.to_owned(), ..Default::default() };
         let follow = self.client.follow(request).await.unwrap_err();
         let resolver = Resolver::new(self.client.clone(), ResolverOptions::default()).unwrap();
         let resolved = match resolver.resolve(id).await.unwrap_err() {

@@ -94,8 +94,7 @@ async fn replaced_leader_refuses_lookups_at_once_until_its_disk_returns() {
     let client = FollowServiceClient::connect(address).await.unwrap();
     let answers_promptly = async |code| {
         let mut client = client.clone();
-        let mut request = FollowRequest::default();
-        request.device_id = "absent".to_owned();
+        let request = FollowRequest { device_id: "absent".to_owned(), ..Default::default() };
         let answer = tokio::time::timeout(Duration::from_millis(400), client.follow(request)).await.ok()?;
         answer.err().filter(|status| status.code() == code)
     };

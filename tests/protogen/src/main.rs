@@ -7,17 +7,26 @@ use std::error::Error;
 use std::path::{Path, PathBuf};
 
 use prost::Message;
+use prost_build::{Config, Service, ServiceGenerator};
 
 /// Folders of the protobuf packages.
 const PACKAGES: [&str; 2] = ["berth/v1", "berth/internal"];
-/// Files whose messages are `#[non_exhaustive]`, so that they can gain fields. Every new message belongs in such a file.
-const EXTENSIBLE_FILES: [&str; 5] = [
-    "berth/v1/follow_service.proto",
-    "berth/v1/import_service.proto",
-    "berth/v1/move_service.proto",
-    "berth/v1/observation_service.proto",
-    "berth/v1/risk.proto",
-];
+/// Services that get a server stub. Peers use the first, and the mocks in tests use the others. The public API of a node
+/// has its own dispatcher.
+const SERVERS: [&str; 5] =
+    ["PeerService", "ClusterService", "DeviceService", "LookupService", "MigrationService"];
+
+/// Generates a client for each service, and a server for those in [`SERVERS`].
+struct Stubs;
+
+impl ServiceGenerator for Stubs {
+    fn generate(&mut self, service: Service, code: &mut String) {
+        let has_server = SERVERS.contains(&service.name.as_str());
+        let mut generator = tonic_prost_build::configure().build_server(has_server).service_generator();
+        generator.generate(service, code);
+        generator.finalize(code);
+    }
+}
 
 fn main() -> Result<(), Box<dyn Error>> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../proto");
@@ -31,19 +40,13 @@ fn main() -> Result<(), Box<dyn Error>> {
     let out = PathBuf::from(std::env::args_os().nth(1).ok_or("name the output folder")?);
     std::fs::write(out.join("berth_descriptors.bin"), descriptors.encode_to_vec())?;
 
-    let extensible = descriptors.file.iter().filter(|file| EXTENSIBLE_FILES.contains(&file.name()));
-    let messages = extensible.flat_map(|file| &file.message_type);
-    messages
-        .fold(tonic_prost_build::configure(), |builder, message| {
-            builder.type_attribute(format!(".berth.v1.{}", message.name()), "#[non_exhaustive]")
-        })
-        .type_attribute(".berth.v1.ImportLossKind", "#[non_exhaustive]")
+    Config::new()
+        .service_generator(Box::new(Stubs))
         // Packed IDs and peer payloads borrow from the receive buffer.
-        .bytes(".berth")
+        .bytes([".berth"])
         // Ordered maps make the encoding deterministic.
-        .btree_map(".berth")
+        .btree_map([".berth"])
         .out_dir(out)
-        .emit_rerun_if_changed(false)
         .include_file("berth.rs")
         .compile_fds(descriptors)?;
     Ok(())

@@ -220,13 +220,9 @@ fn plan_request(
         .chain(ReceiverStream::new(chunks).map(PlanMessage::Chunk))
         .map(|message| v1::PlanMigrationRequest { message: Some(message) });
     let open = move |channel, metadata: tonic::Request<()>| async move {
-        // Nodes of earlier releases lack this call.
         if nudge.is_some() {
-            let messages = messages.map(move |plan| {
-                let mut message = v1::PlanWithNudgeRequest::default();
-                (message.plan, message.nudge) = (Some(plan), nudge.take());
-                message
-            });
+            let messages =
+                messages.map(move |plan| v1::PlanWithNudgeRequest { plan: Some(plan), nudge: nudge.take() });
             let mut service =
                 MoveServiceClient::new(channel).max_encoding_message_size(STAGE_CHUNK_BYTES_MAX);
             return service.plan_with_nudge(metadata.map(|()| messages)).await;

@@ -54,10 +54,8 @@ async fn commands(
     let mut commands = Vec::new();
     for scope in all_objects::<v1::Scope>(client).await? {
         let Some(dps) = &scope.service_host else { continue };
-        let mut request = v1::GetLinksRequest::default();
-        request.hubs =
-            hubs.iter().map(|hub| hub.name.clone()).filter(|hub| scope.linked_hubs.contains(hub)).collect();
-        request.scope = scope.name;
+        let linked = hubs.iter().map(|hub| hub.name.clone()).filter(|hub| scope.linked_hubs.contains(hub));
+        let request = v1::GetLinksRequest { hubs: linked.collect(), scope: scope.name };
         if request.hubs.is_empty() {
             continue;
         }

@@ -114,9 +114,6 @@ impl QuotaWaits {
                 ("HUB_QUERIES", format!("Berth's share of the queries of {}, {rate} a minute", hub.name))
             }
         };
-        let mut awaited = v1::AwaitedQuota::default();
-        awaited.kind = kind.to_owned();
-        awaited.text = text;
-        Some(awaited)
+        Some(v1::AwaitedQuota { kind: kind.to_owned(), text })
     }
 }

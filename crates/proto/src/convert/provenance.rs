@@ -1,6 +1,4 @@
 //! The reserved label that carries an exported device's origin and evidence in an import row.
-//!
-//! A new field in `DeviceAssignment` would break Rust programs that build the message with a struct literal.
 
 use berth_core::{Evidence, Origin, Provenance, Timestamp};
 

@@ -81,13 +81,13 @@ impl LostIdentities {
         let retired = self.retired.lock().clone()?;
         let messages = retired.into_iter().filter_map(|(no, count)| {
             let hub = snapshot.topology().hub(no)?;
-            let mut message = v1::RetiredDevices::default();
-            message.hub = hub.name.to_string();
-            message.stamp = snapshot.topology().stamp(hub.stamp)?.name.to_string();
-            message.devices = count.min(snapshot.hub_seats(no).devices);
-            // Until DPS has answered for the sample, each retired device may be a lost one.
-            message.may_be_emptied = is_emptied(&snapshot, no, lost.get(&no).copied().unwrap_or(count));
-            Some(message)
+            Some(v1::RetiredDevices {
+                hub: hub.name.to_string(),
+                stamp: snapshot.topology().stamp(hub.stamp)?.name.to_string(),
+                devices: count.min(snapshot.hub_seats(no).devices),
+                // Until DPS has answered for the sample, each retired device may be a lost one.
+                may_be_emptied: is_emptied(&snapshot, no, lost.get(&no).copied().unwrap_or(count)),
+            })
         });
         Some(messages.collect())
     }

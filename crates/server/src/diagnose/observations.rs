@@ -81,12 +81,12 @@ impl Api {
         let device = parse_device_id(&request.into_inner().device_id)?;
         let fresh = self.leader_read().await?;
         let diagnosis = self.device_facts(&fresh.snapshot, &device).await?.diagnose();
-        let mut response = v1::ExplainDeviceResponse::default();
-        response.header = Some(self.header(&fresh));
-        diagnosis.kind.clone_into(&mut response.kind);
-        response.summary = diagnosis.summary;
-        response.next_step = diagnosis.next_step;
-        Ok(Response::new(response))
+        Ok(Response::new(v1::ExplainDeviceResponse {
+            header: Some(self.header(&fresh)),
+            kind: diagnosis.kind.to_owned(),
+            summary: diagnosis.summary,
+            next_step: diagnosis.next_step,
+        }))
     }
 
     pub(crate) async fn get_links(
@@ -101,13 +101,10 @@ impl Api {
         let term = &self.leader()?.term;
         self.doctor.learn_links(term, scope, term.clock.instant() + LINKS_TIMEOUT).await;
         let hubs = Vec::from_iter(request.hubs.iter().filter_map(|hub| HubName::parse(hub).ok()));
-        let mut response = v1::GetLinksResponse::default();
-        response.header = Some(self.header(&fresh));
-        response.names = term.links(scope.no).links;
-        response
-            .names
+        let mut names = term.links(scope.no).links;
+        names
             .retain(|link| HubName::parse(link).is_ok_and(|link| hubs.iter().any(|hub| hub.same_hub(&link))));
-        Ok(Response::new(response))
+        Ok(Response::new(v1::GetLinksResponse { header: Some(self.header(&fresh)), names }))
     }
 }
 
@@ -203,10 +200,7 @@ impl Api {
 }
 
 fn sample_message(&(at, confirmed): &(Timestamp, u64)) -> v1::ArrivalSample {
-    let mut sample = v1::ArrivalSample::default();
-    sample.time = Some(time_message(at));
-    sample.confirmed = confirmed;
-    sample
+    v1::ArrivalSample { time: Some(time_message(at)), confirmed }
 }
 
 /// Groups the devices whose newest registration is in another scope by their two scopes.

@@ -101,7 +101,7 @@ impl Api {
         if self.reconciler.raft.leading_term().is_some() {
             return self.reconciler.learn_registrations().await;
         }
-        let _ = self.ask_leader(Call::ReadEnrollments(peer::ReadEnrollments::default())).await;
+        let _ = self.ask_leader(Call::ReadEnrollments(peer::ReadEnrollments {})).await;
     }
 
     async fn survey(&self, request: peer::SurveyMove) -> peer::MoveSurveyed {

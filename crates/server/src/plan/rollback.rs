@@ -33,8 +33,8 @@ impl Api {
         let mut estimate = RollbackEstimate::new(&topology, migration, rollback);
         let tally = migration.tally();
         let chunks = migration.head.chunks;
-        let mut response = v1::PlanRollbackResponse::default();
-        response.header = Some(self.header(&fresh));
+        let mut response =
+            v1::PlanRollbackResponse { header: Some(self.header(&fresh)), ..Default::default() };
 
         let sample = scan_pool::run(move || sample_instructed(&fresh.snapshot, no, chunks)).await?;
         let request = peer::SurveyMove {

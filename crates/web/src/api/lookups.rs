@@ -132,10 +132,12 @@ async fn route(call: Call, read: Read, _: Empty) -> Result<Json<RouteLookup>, Pr
 }
 
 async fn follow(call: Call, _: Empty, body: FollowBody) -> Result<Json<Follow>, Problem> {
-    let mut request = v1::FollowRequest::default();
-    request.device_id.clone_from(&call.id);
-    request.observation = body.observed.map_or(0, |observed| observed.number());
-    request.first_step = body.first_step.and_then(|level| level.0);
+    let mut request = v1::FollowRequest {
+        device_id: call.id.clone(),
+        observation: body.observed.map_or(0, |observed| observed.number()),
+        first_step: body.first_step.and_then(|level| level.0),
+        ..Default::default()
+    };
     if let Some(token) = body.token.filter(|token| !token.is_empty()) {
         let damaged =
             || Problem::invalid("token", "is damaged; pass it exactly as it was returned, or omit it");

@@ -20,9 +20,7 @@ const QUOTA_FACTOR: u32 = 100;
 const LONG: u32 = 1_800;
 
 pub(crate) fn disconnect(seconds: u32) -> v1::Nudge {
-    let mut nudge = v1::Nudge::default();
-    nudge.disconnect_seconds = seconds;
-    nudge
+    v1::Nudge { disconnect_seconds: seconds, ..Default::default() }
 }
 
 fn sim(no: u32) -> String {
@@ -52,8 +50,7 @@ impl MigrationTest {
     }
 
     pub(crate) async fn set_nudge(&self, nudge: Option<v1::Nudge>) {
-        let mut request = v1::SetNudgeRequest::default();
-        (request.name, request.nudge) = ("migrations/1".to_owned(), nudge);
+        let request = v1::SetNudgeRequest { name: "migrations/1".to_owned(), nudge, ..Default::default() };
         self.bed.client.set_nudge(request).await.unwrap();
     }
 

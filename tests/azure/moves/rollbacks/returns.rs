@@ -22,8 +22,7 @@ impl MigrationTest {
 
     /// Rolls back with a nudge that no device acts on. Without one, the fast clock would soon end the rollback.
     async fn roll_back_and_stay_open(&mut self) {
-        let mut nudge = v1::Nudge::default();
-        nudge.property = "reprovision".to_owned();
+        let nudge = v1::Nudge { property: "reprovision".to_owned(), ..Default::default() };
         self.set_nudge(Some(nudge)).await;
         self.roll_back(false).await;
     }
@@ -54,8 +53,7 @@ impl MigrationTest {
 #[tokio::test(flavor = "multi_thread")]
 async fn immediate_rollback_counts_each_device_until_it_returns() {
     let mut test = MigrationTest::switched().await;
-    let mut request = v1::PlanRollbackRequest::default();
-    request.name = "migrations/1".to_owned();
+    let request = v1::PlanRollbackRequest { name: "migrations/1".to_owned(), ..Default::default() };
     let plan = test.bed.client.plan_rollback(request).await.unwrap();
     assert_eq!((plan.devices, plan.unreachable, plan.takes), (DEVICES.into(), DEVICES.into(), None));
 

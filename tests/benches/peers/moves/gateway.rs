@@ -130,8 +130,7 @@ impl Gateway {
 
 /// The loop of the gRPC guide. Like the cache, it tries again a second after a hub's 429 or 503.
 async fn follow(client: &Client, azure: &Service, operation: &Operation) -> Result<(), String> {
-    let mut first = FollowRequest::default();
-    first.device_id = device_id(operation.device);
+    let first = FollowRequest { device_id: device_id(operation.device), ..Default::default() };
     let mut request = first.clone();
     loop {
         let Ok(step) = client.follow(request.clone()).await else {

@@ -112,9 +112,11 @@ impl App {
 }
 
 async fn follow(channel: &Channel, device: &str, first_step: FirstStep) -> String {
-    let mut request = v1::FollowRequest::default();
-    request.device_id = device.to_owned();
-    request.first_step = first_step.consistency();
+    let request = v1::FollowRequest {
+        device_id: device.to_owned(),
+        first_step: first_step.consistency(),
+        ..Default::default()
+    };
     let step: v1::FollowResponse =
         load::unary(channel.clone(), "/berth.v1.FollowService/Follow", request.encode_to_vec()).await;
     match step.next {

@@ -189,24 +189,12 @@ goldens! {
         })),
     } => "2a320a01731201721a01642209682e6578616d706c652209692e6578616d706c652a09692e6578616d706c6532060a016b120176";
     forward_read_enrollments: internal::ForwardRequest {
-        call: Some(internal::forward_request::Call::ReadEnrollments(internal::ReadEnrollments {
-            device_ids: vec![text("d"), text("e")],
-            hubs: Vec::new(),
-        })),
-    } => "32060a01640a0165";
+        call: Some(internal::forward_request::Call::ReadEnrollments(internal::ReadEnrollments {})),
+    } => "3200";
     forward_enrollments_read: internal::ForwardResponse {
-        answer: Some(internal::forward_response::Answer::EnrollmentsRead(internal::EnrollmentsRead {
-            read: vec![internal::EnrollmentRead {
-lacks_policy: false,
-                device_id: text("d"),
-                against: v1::PlanConflictClass::OfGroup as i32,
-                messages: Some(0),
-            }],
-            trouble: text("t"),
-            responding: [].into(),
-        })),
+        answer: Some(internal::forward_response::Answer::EnrollmentsRead(internal::EnrollmentsRead {})),
         no_leave: None,
-    } => "3a0c0a070a0164100d1800120174";
+    } => "3a00";
     forward_read_hindrances: internal::ForwardRequest {
         call: Some(internal::forward_request::Call::ReadHindrances(internal::ReadHindrances {
             device_ids: vec![text("d"), text("e")],

@@ -2,8 +2,7 @@
 //!
 //! `shape.txt` has one line per field, enum value and method. Changing or removing a line breaks
 //! compatibility between versions. To record additions, run `INSTA_UPDATE=always cargo test --workspace --test
-//! promises wire::`. A public message gains a field only if it is `#[non_exhaustive]`, because a struct literal in a
-//! user's program would no longer compile.
+//! promises wire::`.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -15,7 +14,6 @@ use prost_types::{
 };
 
 const PACKAGE_PREFIX: &str = "berth.";
-const GENERATED: &str = include_str!("../../../../crates/proto/generated/berth.v1.rs");
 
 #[test]
 fn fields_keep_their_numbers_and_types() {
@@ -30,13 +28,6 @@ fn fields_keep_their_numbers_and_types() {
         "these definitions were changed or removed:{removed}\nThis breaks older nodes and clients. Keep \
          each field's number, name and type, and give new fields new numbers"
     );
-    let closed =
-        lines(current.difference(&recorded).filter(|line| is_field_of_closed_message(line)).collect());
-    assert!(
-        closed.is_empty(),
-        "these fields are new in messages that are not #[non_exhaustive]:{closed}\nThis breaks Rust programs. Add an \
-         RPC instead, with its messages in a file that tests/protogen lists as extensible"
-    );
     let added = lines(current.difference(&recorded).collect());
     if berth_tests::updates_records() {
         let text: String = current.iter().map(|line| format!("{line}\n")).collect();
@@ -48,31 +39,6 @@ fn fields_keep_their_numbers_and_types() {
          INSTA_UPDATE=always cargo test --workspace --test promises wire::",
         file.display()
     );
-}
-
-#[test]
-fn only_non_exhaustive_messages_may_gain_a_field() {
-    for (line, is_refused) in [
-        ("berth.v1.LookupResponse.extra = 9: string", true),
-        ("berth.v1.StatusRequest.first = 1: bool", true),
-        ("berth.v1.Risk.extra = 9: string", false),
-        ("berth.v1.RiskSeverity.RISK_SEVERITY_EXTRA = 9", false),
-        ("berth.v1.LookupService.Extra(berth.v1.A) -> berth.v1.B", false),
-        ("berth.internal.VoteRequest.extra = 9: bool", false),
-    ] {
-        assert_eq!(is_field_of_closed_message(line), is_refused, "{line}");
-    }
-}
-
-fn is_field_of_closed_message(line: &str) -> bool {
-    let Some((message, rest)) = line.strip_prefix("berth.v1.").and_then(|line| line.split_once('.')) else {
-        return false;
-    };
-    let mut extensible = GENERATED.split("#[non_exhaustive]").skip(1).filter_map(|item| {
-        let (_, name) = item.split_once("pub struct ")?;
-        name.split(' ').next()
-    });
-    rest.contains(": ") && !extensible.any(|name| name == message)
 }
 
 /// Returns one line for each field, enum value and method.

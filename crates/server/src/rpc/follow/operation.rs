@@ -185,10 +185,7 @@ impl Operation {
 }
 
 fn stop(temporary: bool, reason: &str) -> Next {
-    let mut stop = FollowStop::default();
-    stop.temporary = temporary;
-    stop.reason = reason.to_owned();
-    Next::Stop(stop)
+    Next::Stop(FollowStop { temporary, reason: reason.to_owned() })
 }
 
 fn elapsed(since_ms: u64, now: Timestamp) -> Duration {

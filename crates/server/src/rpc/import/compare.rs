@@ -10,7 +10,9 @@ use berth_core::{
     resolve_status,
 };
 use berth_proto::error::ApiError;
-use berth_proto::v1::{ImportAndCompareResponse, ImportLoss, ImportLossKind as Kind, ImportResponse};
+use berth_proto::v1::{
+    ImportAndCompareResponse, ImportComparison, ImportLoss, ImportLossKind as Kind, ImportResponse,
+};
 use berth_store::machine::Snapshot;
 
 use super::ParsedRow;
@@ -150,13 +152,12 @@ impl Comparison {
     }
 
     pub(super) fn attach_to(self, response: ImportResponse) -> ImportAndCompareResponse {
-        let mut message = ImportAndCompareResponse::default();
-        message.response = Some(response);
-        let comparison = message.comparison.insert(Default::default());
-        comparison.losses = self.losses.into_values().collect();
-        comparison.hub_growth = self.hub_growth;
-        comparison.repeated = self.is_repeated;
-        message
+        let comparison = ImportComparison {
+            losses: self.losses.into_values().collect(),
+            hub_growth: self.hub_growth,
+            repeated: self.is_repeated,
+        };
+        ImportAndCompareResponse { response: Some(response), comparison: Some(comparison) }
     }
 }
 

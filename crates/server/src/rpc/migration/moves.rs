@@ -43,9 +43,7 @@ impl Api {
         };
         let (header, migration) =
             self.propose_step(&write, &request.name, request.expected_revision, action).await?;
-        let mut response = v1::StartRollbackResponse::default();
-        (response.header, response.migration) = (Some(header), migration);
-        Ok(Response::new(response))
+        Ok(Response::new(v1::StartRollbackResponse { header: Some(header), migration }))
     }
 
     pub(in crate::rpc) async fn plan_rollback(
@@ -66,10 +64,7 @@ impl Api {
         let planned = self
             .balance_plan(v1::PlanBalanceRequest { spec: request.spec, consistency: None }, switch)
             .await?;
-        let mut response = v1::PlanBalanceCutOverResponse::default();
-        response.header = planned.header;
-        response.plan = planned.plan;
-        Ok(Response::new(response))
+        Ok(Response::new(v1::PlanBalanceCutOverResponse { header: planned.header, plan: planned.plan }))
     }
 
     pub(in crate::rpc) async fn plan_with_nudge(

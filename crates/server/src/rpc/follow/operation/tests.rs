@@ -75,7 +75,6 @@ proptest! {
                     now_ms += u64::from(wait_ms);
                 }
                 Next::Stop(_) => break,
-                other => panic!("{other:?}"),
             }
             prop_assert!(calls.len() <= 32 && now_ms <= 300_000);
             response = step(&response, answers, Timestamp(now_ms));
