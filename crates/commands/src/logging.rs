@@ -64,33 +64,12 @@ const TARGETS: &[&str] = &[
     "tower",
 ];
 
-/// Modules that a filter can also name as an earlier release did: that name, and the module's own.
-const ALIASES: &[(&str, &str)] = &[
-    ("berth_client::call", "berth_client::transport::call"),
-    ("berth_client::channel", "berth_client::transport::channel"),
-    ("berth_client::credentials", "berth_client::transport::credentials"),
-    ("berth_client::hedge", "berth_client::transport::hedge"),
-    ("berth_client::import", "berth_client::api::import"),
-    ("berth_client::session", "berth_client::transport::session"),
-    ("berth_client::trust", "berth_client::transport::trust"),
-    ("berth_client::watch", "berth_client::api::watch"),
-    ("berth_gateway", "berth_frontend"),
-    ("berth_server", "berth_consensus"),
-    ("berth_server", "berth_edge"),
-    ("berth_server", "berth_migrate"),
-    ("berth_server", "berth_reconcile"),
-    ("berth_server::edge", "berth_edge::listener"),
-    ("berth_server::migrate", "berth_migrate"),
-    ("berth_server::reconcile", "berth_reconcile"),
-];
-
 /// Installs the global subscriber, unless one exists. Logs a warning for each mistake in `BERTH_LOG`.
 pub fn start() {
     let text = std::env::var(FILTER_VARIABLE).unwrap_or_default();
     let (directives, unknown) = normalize(&text);
     // `normalize` returns only valid directives.
     let filter: Targets = keep_audit(directives).parse().unwrap_or_default();
-    let filter = add_aliases(filter);
     let queue: &LogQueue = QUEUE.get_or_init(|| LogQueue::start(io::stderr()));
     let writer = move |waits| move || QueueWriter { queue, waits };
     let log = tracing_subscriber::fmt::layer();
@@ -118,18 +97,6 @@ pub fn start() {
 /// Waits briefly until the log is written. Returns false if stderr is blocked.
 pub fn flush() -> bool {
     QUEUE.get().is_none_or(|queue| queue.wait_until_written(FLUSH_TIMEOUT))
-}
-
-/// Applies each directive to the modules that it is an alias of, unless the filter names that module itself.
-fn add_aliases(filter: Targets) -> Targets {
-    let mut aliases = Vec::new();
-    for (target, level) in &filter {
-        for (alias, module) in ALIASES {
-            aliases.extend(target.strip_prefix(alias).map(|rest| (format!("{module}{rest}"), level)));
-        }
-    }
-    aliases.retain(|(alias, _)| filter.iter().all(|(target, _)| target != alias));
-    filter.with_targets(aliases)
 }
 
 /// Enables audit lines at every level, unless the filter names their target.
@@ -223,43 +190,6 @@ mod tests {
     #[test]
     fn directives_extend_the_default_filter() {
         assert_eq!(normalize("h2=off,default"), (format!("{FILTER_DEFAULT},h2=off"), vec![]));
-    }
-
-    #[test]
-    fn server_modules_select_the_crates_that_hold_them() {
-        let is_enabled = |text: &str, target| {
-            add_aliases(text.parse().unwrap()).would_enable(target, &tracing::Level::DEBUG)
-        };
-        for (module, target) in [
-            ("raft", "berth_consensus::raft::node"),
-            ("raft::node", "berth_consensus::raft::node"),
-            ("directory", "berth_consensus::directory"),
-            ("edge::accept", "berth_edge::listener::accept"),
-            ("audit", "berth_edge::audit::queue"),
-            ("hook", "berth_reconcile::hook"),
-            ("reconcile::sweep", "berth_reconcile::sweep::run"),
-            ("migrate", "berth_migrate::driver"),
-            ("run", "berth_server::run"),
-        ] {
-            assert!(is_enabled(&format!("warn,berth_server::{module}=debug"), target), "{module}");
-            assert!(is_enabled("warn,berth_server=debug", target), "{target}");
-            assert!(!is_enabled(&format!("debug,berth_server::{module}=off"), target), "{module}");
-            assert!(!is_enabled("warn,berth_server::rpc=debug", target), "{target}");
-        }
-        assert!(!is_enabled("berth_consensus=info,berth_server=debug", "berth_consensus::raft"));
-    }
-
-    #[test]
-    fn client_modules_keep_their_earlier_names() {
-        for (module, target) in [
-            ("call", "berth_client::transport::call"),
-            ("channel::addresses", "berth_client::transport::channel::addresses"),
-            ("watch", "berth_client::api::watch"),
-        ] {
-            let filter = add_aliases(format!("warn,berth_client::{module}=debug").parse().unwrap());
-            assert!(filter.would_enable(target, &tracing::Level::DEBUG), "{module}");
-            assert!(!filter.would_enable("berth_client::transport::trust", &tracing::Level::DEBUG));
-        }
     }
 
     #[test]

@@ -177,8 +177,7 @@ impl Nudges {
         if !error.is_from_azure {
             return None;
         }
-        // Released log filters name this target.
-        tracing::debug!(target: "berth_reconcile::enroll::nudge", %device, hub = %hub.name, error = error.problem, "nudge failed");
+        tracing::debug!(%device, hub = %hub.name, error = error.problem, "nudge failed");
         let reason = match error.cause {
             FailureCause::DeviceOffline => return Some(Err(DEVICE_OFFLINE)),
             FailureCause::DeviceSilent => return Some(Err(NUDGE_UNANSWERED)),

@@ -205,8 +205,7 @@ impl<'a> Gate<'a> {
             && let Some(omitted) = self.azure.warnings.admit(error.metric_label())
         {
             let omitted = (omitted > 0).then_some(omitted);
-            // Released log filters name this target.
-            tracing::warn!(target: "berth_reconcile::gate", operation, place = self.name, trouble = %error, omitted, "Azure call failed");
+            tracing::warn!(operation, place = self.name, trouble = %error, omitted, "Azure call failed");
         }
         Err(QueryError { is_from_azure: true, ..QueryError::new(cause, error, retry_after) })
     }

@@ -16,8 +16,6 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const AGREEMENT_MS: u64 = 10_000;
 /// 2026-01-01. An earlier time comes from a clock that has not been set.
 const EARLIEST_MS: u64 = 1_767_225_600_000;
-/// Released log filters name this target.
-const LOG_TARGET: &str = "berth_reconcile::clock";
 
 impl Reconciler {
     /// Checks the log's clock while this node leads. Never returns.
@@ -40,9 +38,9 @@ impl Reconciler {
         let Some(ahead_ms) = self.log_clock_lead_ms() else { return };
         match self.raft.membership().write(Payload::reset_clock(self.clock.now_ms())).await {
             Ok(_) => {
-                tracing::warn!(target: LOG_TARGET, ahead_ms, "reset the log's clock, which a leader had set to the future")
+                tracing::warn!(ahead_ms, "reset the log's clock, which a leader had set to the future")
             }
-            Err(error) => tracing::debug!(target: LOG_TARGET, %error, "cannot reset the log's clock yet"),
+            Err(error) => tracing::debug!(%error, "cannot reset the log's clock yet"),
         }
     }
 

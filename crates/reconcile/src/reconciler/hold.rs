@@ -13,8 +13,6 @@ use crate::sweep::report::{SweepOptions, SweepReport, SweepState};
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Delay before the next sweep if one did not end the hold.
 const RETRY_DELAY: Duration = Duration::from_secs(60);
-/// Released log filters name this target.
-const LOG_TARGET: &str = "berth_reconcile::hold";
 
 impl Reconciler {
     /// Sweeps while this node leads a cluster that is on hold. Never returns.
@@ -35,7 +33,7 @@ impl Reconciler {
             let (sweep, now) = (self.latest_sweep(), self.clock.monotonic());
             if let Some(reason) = self.release_reason(sweep.as_ref()) {
                 if let Err(error) = self.release_hold("reconciler", reason).await {
-                    tracing::debug!(target: LOG_TARGET, %error, "cannot end the Azure hold yet");
+                    tracing::debug!(%error, "cannot end the Azure hold yet");
                 }
             } else if sweep.is_some_and(|sweep| sweep.state == SweepState::Running)
                 || now >= sweep_at && self.start_sweep(SweepOptions::default()).is_ok()
@@ -63,7 +61,7 @@ impl Reconciler {
         Box::pin(async move {
             let written = self.raft.membership().write(Payload::release_hold(self.clock.now_ms())).await;
             written.map_err(|error| ApiError::NoQuorum { cause: error.to_string() })?;
-            tracing::info!(target: LOG_TARGET, who = actor, reason, "the Azure hold ended");
+            tracing::info!(who = actor, reason, "the Azure hold ended");
             Ok(())
         })
     }

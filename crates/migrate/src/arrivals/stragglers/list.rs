@@ -86,8 +86,7 @@ async fn scan(snapshot: &Snapshot, migration: &Migration, is_recent: bool) -> Ve
             Ok(())
         });
         if let Err(damage) = scanned {
-            // Released log filters name this target.
-            tracing::error!(target: "berth_reconcile::former", %damage, "a chunk of members cannot be read");
+            tracing::error!(%damage, "a chunk of members cannot be read");
         }
         if stragglers.len() >= DRIFTS_MAX {
             break;

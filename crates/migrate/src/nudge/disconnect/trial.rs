@@ -94,8 +94,7 @@ impl Disconnects {
         let reason = format!(
             "`{device}` is disabled at its destination without Berth's marker; enable it unless you revoked it, and run a drill; see `berth drill --help`"
         );
-        // Released log filters name this target.
-        tracing::warn!(target: "berth_reconcile::disconnect::trial", migration = no.0, hub = %hub.name, reason, "disconnects stopped");
+        tracing::warn!(migration = no.0, hub = %hub.name, reason, "disconnects stopped");
         self.hub(hub.no).arrived_disabled.insert(device.clone());
         let is_stopped = self
             .term
