@@ -256,11 +256,7 @@ async fn policy_limits_caller_permissions() {
     let reader = app(&test.bed, &test.gateway, "reader", KEY);
     reader.identity(&id).await.unwrap();
     for error in [reader.twin(&id).await.unwrap_err(), reader.twin(&device("unknown")).await.unwrap_err()] {
-        assert_eq!(
-            error.told_by_azure().unwrap().name.as_deref(),
-            Some("IotHubUnauthorizedAccess"),
-            "{error}"
-        );
+        assert_eq!(error.details().unwrap().name.as_deref(), Some("IotHubUnauthorizedAccess"), "{error}");
     }
     let wrong_key = app(&test.bed, &test.gateway, "owner", &KEY.replace("AAEC", "AAED"));
     assert!(matches!(wrong_key.identity(&id).await.unwrap_err(), AzureError::Unauthorized { .. }));

@@ -273,7 +273,7 @@ impl HostClient {
             match select(clock.until(attempt_deadline), Box::pin(transport.acquire_permit(&self.host))).await
             {
                 Either::Right((request_permit, _)) => request_permit,
-                Either::Left(_) => Err(TransportError::Connect(format!(
+                Either::Left(_) => Err(TransportError::not_sent(format!(
                     "no connection was free within {:?}",
                     request.attempt_timeout
                 ))),
@@ -294,7 +294,7 @@ impl HostClient {
         let response = match select(clock.until(attempt_deadline), exchange).await {
             Either::Right((response, _)) => response,
             Either::Left(_) if !progress.may_be_sent() => {
-                Err(TransportError::Connect("no connection opened in time".to_owned()))
+                Err(TransportError::not_sent("no connection opened in time"))
             }
             Either::Left(_) if clock.elapsed() < deadline.at => Err(TransportError::Broken(format!(
                 "no response within {} s",
@@ -456,7 +456,9 @@ impl From<AzureError> for AttemptError {
 
 fn transport_error(place: CallTarget, failure: TransportError) -> AzureError {
     match failure {
-        TransportError::Connect(problem) => AzureError::Connect { place, problem, perhaps_served: false },
+        TransportError::Connect(failure) => {
+            AzureError::Connect { place, problem: failure.message, step: failure.step, perhaps_served: false }
+        }
         TransportError::Broken(problem) => AzureError::Broken { place, problem },
         TransportError::TooLong(bytes_max) => AzureError::TooLong { place, bytes_max },
     }

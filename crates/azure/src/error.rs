@@ -26,10 +26,6 @@ pub const NAME_CHARS_MAX: usize = 128;
 /// caller.
 pub const RETRY_AFTER_TOLD_MAX: Duration = Duration::from_secs(3_600);
 
-// These prefixes identify a `ConnectStep` in an error message. `AzureError` is a stable API and cannot gain a field.
-pub(crate) const DNS_PREFIX: &str = "cannot resolve ";
-pub(crate) const TLS_PREFIX: &str = "TLS with ";
-
 /// A step in opening a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
@@ -170,7 +166,13 @@ pub enum AzureError {
     },
     /// Connecting failed, so the request was not sent.
     #[error("{place} cannot be reached: {problem}")]
-    Connect { place: CallTarget, problem: String, perhaps_served: bool },
+    Connect {
+        place: CallTarget,
+        problem: String,
+        /// Set if name resolution or the TLS handshake failed.
+        step: Option<ConnectStep>,
+        perhaps_served: bool,
+    },
     /// No complete response arrived. The request may have been executed.
     #[error("{place} was interrupted: {problem}")]
     Broken { place: CallTarget, problem: String },
@@ -209,12 +211,6 @@ impl AzureError {
         }
     }
 
-    /// Deprecated name of [`Self::details`].
-    #[doc(hidden)]
-    pub fn told_by_azure(&self) -> Option<&ErrorDetails> {
-        self.details()
-    }
-
     /// Returns Azure's error code, such as 404001.
     pub fn code(&self) -> Option<u32> {
         self.details().and_then(|details| details.code)
@@ -242,8 +238,7 @@ impl AzureError {
     /// Returns the step at which connecting failed, if it was name resolution or the TLS handshake.
     pub fn failed_connect_step(&self) -> Option<ConnectStep> {
         match self {
-            Self::Connect { problem, .. } if problem.contains(DNS_PREFIX) => Some(ConnectStep::Dns),
-            Self::Connect { problem, .. } if problem.contains(TLS_PREFIX) => Some(ConnectStep::Tls),
+            Self::Connect { step, .. } => *step,
             _ => None,
         }
     }

@@ -81,10 +81,3 @@ pub use transport::{
     AmqpStream, BODY_BYTES_MAX, ByteStream, CONNECTIONS_PER_HOST, ERROR_BYTES_MAX, EXTRA_AUTHORITIES_MAX,
     EndpointError, Endpoints, HOSTS_MAX, OBJECT_BYTES_MAX, OVERRIDES_MAX, Transport,
 };
-
-/// Deprecated names. They remain because `berth-client` exposes these types.
-#[doc(hidden)]
-pub use {
-    BudgetExhausted as Spent, CallTarget as Place, ClientClock as Surroundings, ErrorDetails as Told,
-    MalformedRow as OddRow, RequestOutcome as Ended,
-};

@@ -25,7 +25,7 @@ pub use endpoints::{EXTRA_AUTHORITIES_MAX, EndpointError, Endpoints, OVERRIDES_M
 use crate::error::is_hub_away;
 use crate::id::HostName;
 use crate::secret::{Secret, reserve_zeroizing};
-use connector::Connector;
+use connector::{ConnectFailure, Connector};
 
 /// Default connection limit per host. Azure's throttles take effect well before it does.
 pub const CONNECTIONS_PER_HOST: usize = 16;
@@ -90,11 +90,18 @@ pub(crate) struct BufferedResponse {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum TransportError {
     /// The request was not sent.
-    Connect(String),
+    Connect(ConnectFailure),
     /// No complete response arrived. The request may have been executed.
     Broken(String),
     /// The body exceeds this number of bytes.
     TooLong(usize),
+}
+
+impl TransportError {
+    /// No connection was available in time, or at all.
+    pub(crate) fn not_sent(problem: impl std::fmt::Display) -> Self {
+        Self::Connect(ConnectFailure { step: None, message: problem.to_string() })
+    }
 }
 
 impl std::fmt::Debug for Transport {
@@ -158,10 +165,9 @@ impl Transport {
     /// There is one permit per connection, so requests queue here and not in the pool. After a timeout, a
     /// request that was queued in the pool would be indistinguishable from one that was sent.
     pub(crate) async fn acquire_permit(&self, host: &HostName) -> Result<RequestPermit, TransportError> {
-        let host_limits =
-            self.connector.host_limits(host).map_err(|error| TransportError::Connect(error.to_string()))?;
+        let host_limits = self.connector.host_limits(host).map_err(TransportError::not_sent)?;
         let permit = Arc::clone(&host_limits.requests).acquire_owned().await;
-        Ok(RequestPermit { _permit: permit.map_err(|error| TransportError::Connect(error.to_string()))? })
+        Ok(RequestPermit { _permit: permit.map_err(TransportError::not_sent)? })
     }
 
     /// Sends a request and buffers the response. Dropping the future closes the connection.
@@ -237,7 +243,7 @@ impl Transport {
             connector::with_request_scope(self.pool.request(request)).await.map_err(|error| {
                 let message = format_error_chain(&error);
                 if error.is_connect() {
-                    TransportError::Connect(message)
+                    TransportError::Connect(ConnectFailure { step: ConnectFailure::step_of(&error), message })
                 } else {
                     TransportError::Broken(message)
                 }

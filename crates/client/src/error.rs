@@ -2,11 +2,8 @@
 
 use berth_core::counted;
 use berth_proto::error::{ApiError, doubt_from_details};
+use berth_proto::v1::ErrorReason;
 use tonic::{Code, Status};
-
-/// Marks a TLS failure in an [`Error`], where a new variant or field would break exhaustive matches.
-/// Only this module writes and reads it, so its wording does not matter.
-const TLS_FAILURE_PREFIX: &str = "cannot connect securely to ";
 
 /// An error from a client call.
 #[derive(Debug, Clone, thiserror::Error)]
@@ -74,12 +71,7 @@ impl Error {
     }
 
     pub(crate) fn is_tls_failure(&self) -> bool {
-        match self.api_error() {
-            Some(ApiError::Foreign { code: Code::Unauthenticated, message }) => {
-                message.starts_with(TLS_FAILURE_PREFIX)
-            }
-            _ => false,
-        }
+        matches!(self.api_error(), Some(ApiError::TlsFailed { .. }))
     }
 
     /// Returns true if the cluster is temporarily unable to serve the call.
@@ -102,9 +94,9 @@ impl Error {
     pub(crate) fn is_outage(&self) -> bool {
         match self {
             Self::Unavailable { .. } | Self::OutcomeUnknown { .. } => true,
-            // No trusted node has refused the caller. For example, the nodes' certificate may have expired.
-            Self::Refused { .. } if self.is_tls_failure() => true,
             Self::Refused { reason, .. } => match &**reason {
+                // No trusted node has refused the caller. For example, the nodes' certificate may have expired.
+                ApiError::TlsFailed { .. } => true,
                 ApiError::NotLeader { .. }
                 | ApiError::NoQuorum { .. }
                 | ApiError::ReplicaBehind { .. }
@@ -112,6 +104,7 @@ impl Error {
                 | ApiError::Overloaded { .. }
                 | ApiError::DeadlineExceeded { .. }
                 | ApiError::Internal { .. }
+                | ApiError::Simple { reason: ErrorReason::IssuerUnavailable, .. }
                 | ApiError::DataLoss { .. } => true,
                 ApiError::Foreign { code, .. } => matches!(
                     code,
@@ -169,12 +162,9 @@ pub(crate) struct AttemptError {
 impl AttemptError {
     pub(crate) fn from_status(status: &Status, address: &str) -> Self {
         if let Some(cause) = causes(status).find(|cause| cause.is::<TlsFailure>()) {
-            let code = Code::Unauthenticated;
-            let reason =
-                ApiError::Foreign { code, message: format!("{TLS_FAILURE_PREFIX}{address}: {cause}") };
             return Self {
-                code,
-                reason,
+                code: Code::Unauthenticated,
+                reason: ApiError::TlsFailed { address: address.to_owned(), cause: cause.to_string() },
                 retry: RetryClass::OtherNode,
                 unreachable: true,
                 timed_out: false,
@@ -185,10 +175,6 @@ impl AttemptError {
         let reason = match ApiError::from(status) {
             ApiError::Foreign { .. } if status.details().is_empty() => {
                 ApiError::Foreign { code, message: describe_transport_error(status, address) }
-            }
-            // Older versions report any difference of restore epochs with this error.
-            ApiError::TokenBeforeRestore { asked, actual } if asked > actual => {
-                crate::transport::restore::superseded_error(actual, asked)
             }
             decoded => decoded,
         };
@@ -262,8 +248,7 @@ impl AttemptError {
     }
 
     pub(crate) fn is_tls_failure(&self) -> bool {
-        // No other transport error has this code.
-        self.unreachable && self.code == Code::Unauthenticated
+        matches!(self.reason, ApiError::TlsFailed { .. })
     }
 
     pub(crate) fn explains_outage(&self) -> bool {
@@ -285,7 +270,7 @@ pub(crate) struct TlsFailure(pub(crate) String);
 
 /// Returns true if the node could not fetch the keys that verify the token. The call did not run.
 fn is_issuer_unavailable(reason: &ApiError) -> bool {
-    reason.reason() == "ISSUER_UNAVAILABLE"
+    matches!(reason, ApiError::Simple { reason: ErrorReason::IssuerUnavailable, .. })
 }
 
 /// Ends a call early if TLS fails and no other node accepts a connection.

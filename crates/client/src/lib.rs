@@ -53,11 +53,3 @@ pub use api::watch::Watch;
 #[doc(hidden)]
 pub use resolver::{Attempt, RetriesEnded, hub_backoff};
 pub use transport::trace::in_trace;
-
-// A re-export, because a `#[deprecated]` type alias would break `use berth_client::Seen::*`.
-/// Deprecated name of [`HubFailureKind`].
-pub use resolver::HubFailureKind as Seen;
-
-/// Deprecated name of [`LookupStream`].
-#[deprecated(note = "renamed to `LookupStream`")]
-pub type LookupLane = LookupStream;

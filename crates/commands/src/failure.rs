@@ -93,7 +93,7 @@ impl From<berth_client::Error> for Failure {
                 Some(ApiError::NotLeader { leader: None }) => {
                     format!("no leader is known, so the cluster may have no quorum; {QUORUM_ADVICE}")
                 }
-                // The status code would only repeat the message's prefix.
+                // A proxy's message needs no status code.
                 Some(ApiError::Foreign { message, .. }) if error.is_access_denied() => message.clone(),
                 // Migrations store the rejection's text, so only the displayed advice changes.
                 Some(ApiError::Rejected(berth_core::Rejection::Closed { hub, kind, name, state })) => {

@@ -37,12 +37,8 @@ pub(crate) fn describe(point: &HistoryPoint) -> String {
 /// Converts the error of a watch.
 pub(crate) fn failure(error: Error) -> Failure {
     match error.api_error() {
-        Some(ApiError::Foreign { code: Code::Unimplemented, .. }) => Failure::refused(
-            "the history needs feature level 5, but the node runs an older version; retry ten minutes after \
-             the last node is upgraded",
-        ),
-        Some(ApiError::Foreign { code: Code::OutOfRange | Code::FailedPrecondition, message }) => {
-            Failure::refused(message)
+        Some(simple @ ApiError::Simple { code: Code::OutOfRange | Code::FailedPrecondition, .. }) => {
+            Failure::refused(simple.to_string())
         }
         Some(ApiError::TokenBeforeRestore { .. }) => Failure::refused(
             "TOKEN_BEFORE_RESTORE: the cluster was restored from a backup after the token was issued",

@@ -11,7 +11,6 @@ use berth_io::shell;
 use berth_json::format::hex;
 use clap::Args;
 use parking_lot::Mutex;
-use tonic::Code;
 
 use crate::device::FilterArgs;
 use crate::failure::{EXIT_DONE, EXIT_REFUSED, Failure};
@@ -179,9 +178,10 @@ async fn follow(
 /// Returns the next step if the watch cannot continue without a gap, or else an empty string.
 fn advice(error: &Error) -> &'static str {
     match error.api_error() {
-        Some(ApiError::Foreign { code: Code::OutOfRange, .. } | ApiError::TokenBeforeRestore { .. }) => {
-            "; to rebuild a copy of the directory, run the watch with --initial and without --after"
-        }
+        Some(
+            ApiError::Simple { reason: v1::ErrorReason::HistoryTrimmed, .. }
+            | ApiError::TokenBeforeRestore { .. },
+        ) => "; to rebuild a copy of the directory, run the watch with --initial and without --after",
         _ => "",
     }
 }

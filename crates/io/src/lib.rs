@@ -16,7 +16,4 @@ pub mod terminal;
 pub mod text;
 pub mod tls;
 
-pub use secret::{
-    CredentialError, KEY_BYTES_MAX, KEY_BYTES_MIN, KeySource, OTHER_HOST, SECRET_BYTES_MAX, Secret,
-    UNTRUSTED_HOST,
-};
+pub use secret::{CredentialError, KEY_BYTES_MAX, KEY_BYTES_MIN, KeySource, SECRET_BYTES_MAX, Secret};

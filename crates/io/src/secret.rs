@@ -92,18 +92,7 @@ pub struct CredentialError {
     pub problem: String,
 }
 
-// The first words of the problems that concern a host.
-pub const OTHER_HOST: &str = "is for host";
-pub const UNTRUSTED_HOST: &str = "tokens are sent only to";
-
 impl CredentialError {
-    /// Returns `true` if a loader refused the credential because of the host.
-    ///
-    /// This method reads the text, and remains for compatibility. Berth uses the loader's `LoadError` instead.
-    pub fn is_for_other_host(&self) -> bool {
-        self.problem.starts_with(OTHER_HOST) || self.problem.starts_with(UNTRUSTED_HOST)
-    }
-
     pub fn new(source_name: impl fmt::Display, problem: impl Into<String>) -> Self {
         Self { source_name: source_name.to_string(), problem: problem.into() }
     }

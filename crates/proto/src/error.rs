@@ -11,7 +11,7 @@ use std::time::Duration;
 use berth_core::{ItemRejection, Rejection};
 use tonic::Code;
 
-use crate::v1::{DriftClass, NegativeKind};
+use crate::v1::{DriftClass, ErrorReason, NegativeKind};
 
 pub use status::{doubt_from_details, from_status_bytes, rejection_reason, token_from_details};
 
@@ -239,14 +239,24 @@ pub enum ApiError {
     /// Stored data is corrupt. The node logs the details under the correlation ID.
     #[error("data is damaged on this node; give the operator the correlation ID {correlation_id}")]
     DataLoss { correlation_id: String },
-    /// A status without recognized Berth details, for example from a proxy or the transport. Also holds
-    /// the reasons that have no variant; see [`Self::with_reason`].
+    /// An error that has a reason and no other data, such as `PERMISSION_DENIED` or `HISTORY_TRIMMED`.
+    #[error("{}: {message}", status::reason_text(*.reason))]
+    Simple {
+        code: Code,
+        reason: ErrorReason,
+        /// The problem and the next step.
+        message: String,
+    },
+    /// The client cannot open a secure connection to a node. No node sends this error.
+    #[error("cannot connect securely to {address}: {cause}")]
+    TlsFailed { address: String, cause: String },
+    /// A status without recognized Berth details, for example from a proxy or the transport.
     #[error("{message} ({code:?})")]
     Foreign { code: Code, message: String },
 }
 
 /// Starts the `problem` of a membership refusal if the new node is unreachable. This is part of the protocol:
-/// released nodes send no other sign of that case, and released commands look for it.
+/// nodes of 0.9.0 send no other sign of that case, and its commands look for it.
 pub const NEW_NODE_UNREACHABLE: &str = "nobody answers";
 
 /// The space that a node reports as needed after it has lost its files. No disk has that much.

@@ -58,12 +58,12 @@ async fn access_token_grants_only_the_callers_policy() {
         reader.twin(&id).await.unwrap_err(),
         unauthorized.identity(&id).await.unwrap_err(),
     ] {
-        let details = error.told_by_azure().unwrap();
+        let details = error.details().unwrap();
         assert_eq!((details.status, details.name.as_deref()), (401, Some("IotHubUnauthorized")), "{error}");
     }
     let forged = app("forged", SigningKey::other_rsa("k1").token(&claims(READER)));
     let error = forged.identity(&id).await.unwrap_err();
-    assert_eq!(error.told_by_azure().unwrap().name.as_deref(), Some("IotHubUnauthorized"), "{error}");
+    assert_eq!(error.details().unwrap().name.as_deref(), Some("IotHubUnauthorized"), "{error}");
     let metrics = test.gateway.metrics().unwrap();
     assert!(metrics.contains("berth_gateway_token_key_reads_total{outcome=\"ok\"} 1"), "{metrics}");
     test.stop().await;

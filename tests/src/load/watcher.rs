@@ -4,10 +4,9 @@ use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
 use std::time::Instant;
 
-use berth_client::{Client, Error, Options, Watch};
+use berth_client::{Client, Options, Watch};
 use berth_proto::v1::watch_request::Start;
 use berth_proto::v1::{DeviceEvent, WatchRequest, WatchResponse};
-use tonic::Code;
 
 use super::caller::hub_number;
 use super::{DEVICES, LoadWorker, RETRY_DELAY};
@@ -60,8 +59,6 @@ impl LoadWorker {
                 Ok(None) => {
                     return assert_eq!(mirror.table.len(), DEVICES as usize, "the watcher missed devices");
                 }
-                // The upgrade test starts with a release that has no history.
-                Err(Error::Refused { code: Code::Unimplemented, .. }) if mirror.token.is_none() => return,
                 // The watcher has no credentials, so it waits while a test enforces TLS.
                 Err(error) if error.is_unavailable() || error.is_access_denied() => {
                     tokio::time::sleep(RETRY_DELAY).await

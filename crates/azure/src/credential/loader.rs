@@ -2,7 +2,6 @@
 
 use std::sync::{Arc, Weak};
 
-use berth_io::{OTHER_HOST, UNTRUSTED_HOST};
 use parking_lot::Mutex;
 
 use super::identity::IdentitySource;
@@ -66,7 +65,7 @@ impl CredentialLoader {
         let is_trusted = host.as_str().ends_with(suffix) || self.endpoints.has_address(host);
         if !is_trusted && !matches!(reference, CredentialRef::Stored(_)) {
             let problem = format!(
-                "{UNTRUSTED_HOST} *{suffix}; correct the service host, set azure.cloud, or list the host in \
+                "tokens are sent only to *{suffix}; correct the service host, set azure.cloud, or list the host in \
                  azure.addresses"
             );
             return Err(LoadError::OtherHost(CredentialError::new(host, problem)));
@@ -106,7 +105,7 @@ impl CredentialLoader {
             CredentialRef::Stored(source) => {
                 let credential = Credential::policy(source.clone(), &source.load().await?)?;
                 if let Some(named) = credential.host().filter(|named| !named.same_resource(host)) {
-                    let problem = format!("{OTHER_HOST} {named}, not for {host}");
+                    let problem = format!("is for host {named}, not for {host}");
                     return Err(LoadError::OtherHost(CredentialError::new(source, problem)));
                 }
                 return Ok(credential);

@@ -41,7 +41,7 @@ fn missing_and_offline_devices_are_distinguished() {
     );
     assert!(plain.is_missing(Missing::Device), "{plain:?}");
     assert_eq!(plain.code(), Some(404_001));
-    let details = plain.told_by_azure().unwrap();
+    let details = plain.details().unwrap();
     assert_eq!(
         (details.message.as_str(), details.tracking_id.as_deref()),
         ("sensor-thl-001", Some("0f1e2d3c4b5a69788796a5b4c3d2e1f0-G:0"))
@@ -49,7 +49,7 @@ fn missing_and_offline_devices_are_distinguished() {
 
     let nested = parse_error(ResourceKind::Device, 404, &[], body!("hub/error_404001_nested.json"));
     assert!(nested.is_missing(Missing::Device), "{nested:?}");
-    assert_eq!(nested.told_by_azure().unwrap().tracking_id.as_deref(), Some(TRACKING));
+    assert_eq!(nested.details().unwrap().tracking_id.as_deref(), Some(TRACKING));
 
     for (headers, body) in [
         (&[("iothub-errorcode", "DeviceNotOnline")][..], &body!("hub/error_404103_nested.json")[..]),
@@ -73,7 +73,7 @@ fn all_error_formats_are_parsed() {
         body!("dps/error_404201.json"),
     );
     assert!(error.is_missing(Missing::Enrollment));
-    let details = error.told_by_azure().unwrap();
+    let details = error.details().unwrap();
     assert_eq!(details.tracking_id.as_deref(), Some("8ad0463c-0000-4b7f-9c1e-2f6a5d4c3b2a"));
     assert_eq!(
         (details.request_id.as_deref(), details.message.as_str()),
@@ -109,7 +109,7 @@ fn all_error_formats_are_parsed() {
 
     let error = parse_error(ResourceKind::Profile, 404, &[], body!("arm/error_404.json"));
     assert!(error.is_missing(Missing::Profile));
-    assert_eq!(error.told_by_azure().unwrap().name.as_deref(), Some("ResourceNotFound"));
+    assert_eq!(error.details().unwrap().name.as_deref(), Some("ResourceNotFound"));
     let error = parse_error(ResourceKind::Profile, 403, &[], body!("arm/error_403.json"));
     assert!(matches!(error, AzureError::Forbidden { .. }));
 }

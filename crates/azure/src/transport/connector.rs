@@ -23,7 +23,7 @@ use tokio_rustls::TlsConnector;
 
 use super::endpoints::{Endpoints, HttpScheme};
 use super::{CONNECT_TIMEOUT, HOSTS_MAX};
-use crate::error::{DNS_PREFIX, TLS_PREFIX};
+use crate::error::ConnectStep;
 use crate::id::HostName;
 
 /// Longer than for a node, because public names resolve more slowly. A node's write to Azure has 2 s in all.
@@ -205,8 +205,7 @@ impl ConnectorState {
     ) -> io::Result<Box<dyn ByteStream>> {
         if self.endpoints.requires_dns {
             let name = format!("{name}:{port}");
-            let unresolved = |error| io::Error::other(format!("{DNS_PREFIX}{name}: {error}"));
-            NAMES.check_dns(&name).await.map_err(unresolved)?;
+            NAMES.check_dns(&name).await.map_err(|error| unresolved(&name, io::ErrorKind::Other, error))?;
         }
         let socket = match self.endpoints.scheme(host) {
             HttpScheme::Tls if !self.endpoints.skips_proxy => super::proxy::connect(name, port).await?,
@@ -218,10 +217,8 @@ impl ConnectorState {
                 let expected = ServerName::try_from(host.name().to_owned()).map_err(io::Error::other)?;
                 let tls = tls.connect(expected, socket).await;
                 let tls = tls.map_err(berth_io::tls::reword).map_err(|error| {
-                    io::Error::new(
-                        error.kind(),
-                        format!("{TLS_PREFIX}{} at {name}:{port}: {error}", host.name()),
-                    )
+                    let message = format!("TLS with {} at {name}:{port}: {error}", host.name());
+                    io::Error::new(error.kind(), ConnectFailure { step: Some(ConnectStep::Tls), message })
                 })?;
                 Box::new(tls)
             }
@@ -232,12 +229,32 @@ impl ConnectorState {
 /// The connection stays open if DNS later omits its address, because closing it could interrupt a write.
 pub(super) async fn connect_tcp(name: &str, port: u16) -> io::Result<TcpStream> {
     let name = format!("{name}:{port}");
-    let (prefix, error) = match NAMES.connect(&name).await {
-        Ok(connection) => return Ok(connection.stream),
-        Err(ConnectError::Unresolved(error)) => (DNS_PREFIX, error),
-        Err(ConnectError::Unreached(error)) => ("", error),
-    };
-    Err(io::Error::new(error.kind(), format!("{prefix}{name}: {error}")))
+    match NAMES.connect(&name).await {
+        Ok(connection) => Ok(connection.stream),
+        Err(ConnectError::Unresolved(error)) => Err(unresolved(&name, error.kind(), error)),
+        Err(ConnectError::Unreached(error)) => Err(io::Error::new(error.kind(), format!("{name}: {error}"))),
+    }
+}
+
+fn unresolved(name: &str, kind: io::ErrorKind, error: impl std::fmt::Display) -> io::Error {
+    let message = format!("cannot resolve {name}: {error}");
+    io::Error::new(kind, ConnectFailure { step: Some(ConnectStep::Dns), message })
+}
+
+/// The reason why no connection was opened. It passes through the pool inside an [`io::Error`].
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{message}")]
+pub(crate) struct ConnectFailure {
+    pub(crate) step: Option<ConnectStep>,
+    pub(crate) message: String,
+}
+
+impl ConnectFailure {
+    /// Returns the step of the failure that has caused `error`.
+    pub(super) fn step_of(error: &(dyn std::error::Error + 'static)) -> Option<ConnectStep> {
+        std::iter::successors(Some(error), |error| (*error).source())
+            .find_map(|cause| cause.downcast_ref::<io::Error>()?.get_ref()?.downcast_ref::<Self>()?.step)
+    }
 }
 
 impl tower::Service<Uri> for Connector {

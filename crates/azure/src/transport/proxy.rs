@@ -9,7 +9,7 @@ use hyper_util::client::proxy::matcher::Matcher;
 use hyper_util::rt::TokioIo;
 use tower::ServiceExt as _;
 
-use super::connector::connect_tcp;
+use super::connector::{ConnectFailure, connect_tcp};
 use super::endpoints::is_loopback;
 
 /// Omits the value, which can contain a password.
@@ -45,6 +45,7 @@ pub(super) async fn connect(name: &str, port: u16) -> io::Result<TcpStream> {
         .fold(Tunnel::new(proxy.uri().clone(), dial), Tunnel::with_auth);
     tunnel.oneshot(target).await.map(TokioIo::into_inner).map_err(|error| {
         let (proxy, cause) = (proxy.uri(), super::format_error_chain(&error));
-        io::Error::other(format!("proxy {proxy} to {name}:{port}: {cause}; check HTTPS_PROXY and NO_PROXY"))
+        let message = format!("proxy {proxy} to {name}:{port}: {cause}; check HTTPS_PROXY and NO_PROXY");
+        io::Error::other(ConnectFailure { step: ConnectFailure::step_of(&error), message })
     })
 }

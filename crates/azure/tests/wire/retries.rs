@@ -76,7 +76,7 @@ async fn attempt_limit_returns_last_error() {
     bed.server.enqueue(vec![unavailable(); 20]);
     let error = bed.dps().registration(&id()).await.unwrap_err();
     assert!(matches!(error, AzureError::Unavailable { .. }) && error.is_retryable());
-    assert_eq!(error.told_by_azure().unwrap().attempts, 4);
+    assert_eq!(error.details().unwrap().attempts, 4);
     assert_eq!(bed.server.take_requests().len(), 4);
     bed.dps().attempts(1).registration(&id()).await.unwrap_err();
     assert_eq!(bed.server.take_requests().len(), 1);
@@ -253,7 +253,7 @@ async fn unknown_outcome_carries_over_to_final_error() {
         bed.server.enqueue([first.clone(), not_found()]);
         let error = bed.dps().delete_enrollment(&id(), &etag).await.unwrap_err();
         assert!(error.is_missing(berth_azure::Missing::Enrollment) && error.outcome_unknown(), "{error:?}");
-        assert!(error.told_by_azure().unwrap().perhaps_served);
+        assert!(error.details().unwrap().perhaps_served);
 
         bed.server.enqueue([first.clone(), throttled(), stale_etag()]);
         let error = bed.dps().put_enrollment(&new_enrollment(), &etag).await.unwrap_err();

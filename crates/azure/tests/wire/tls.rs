@@ -71,6 +71,7 @@ async fn certificate_for_other_name_is_rejected() {
             .await;
     let error = bed.dps().attempts(1).registration(&id()).await.unwrap_err();
     assert!(matches!(error, AzureError::Connect { .. }) && error.to_string().contains("TLS with"), "{error}");
+    assert_eq!(error.failed_connect_step(), Some(berth_azure::ConnectStep::Tls));
     assert!(bed.server.requests().is_empty());
 }
 

@@ -98,8 +98,6 @@ impl Client {
     }
 
     /// Runs or resumes an import through `ImportAndCompare`, for the command line.
-    ///
-    /// An older node returns no comparison. With `skip_outdated`, it rejects the outdated rows.
     #[doc(hidden)]
     pub async fn import_and_compare(
         &self,
@@ -273,7 +271,7 @@ impl ImportState {
                 let _ = sender.try_send(v1::ImportRequest { message: Some(message) });
             }
         }
-        let opening = self.open(client, node, start, queue);
+        let opening = self.open(client, node, queue);
         let opened = tokio::time::timeout(client.options().attempt_timeout, opening).await;
         let opened =
             opened.unwrap_or_else(|_| Err(tonic::Status::deadline_exceeded("the stream did not open")));

@@ -45,7 +45,7 @@ impl Client {
     }
 }
 
-pub(crate) fn superseded_error(node_epoch: u64, newest_epoch: u64) -> ApiError {
+fn superseded_error(node_epoch: u64, newest_epoch: u64) -> ApiError {
     ApiError::NotServing {
         state: format!("a restore superseded it (restore epoch {node_epoch}, now {newest_epoch})"),
     }

@@ -10,8 +10,6 @@ use berth_json::azure_advice::STATUS_WARNING;
 
 const DEVICES_LISTED_MAX: usize = 10;
 const NAMES_LISTED_MAX: usize = 20;
-const OLD_NODE: &str = "the node is too old to compare records with the directory, so the import cannot name what it \
-    overwrites, and --if-exists unchanged rejects outdated records instead of skipping them; upgrade all nodes";
 
 #[derive(Default)]
 struct Loss {
@@ -32,7 +30,6 @@ pub(super) struct Comparison {
     overflow: BTreeMap<String, u64>,
     has_existing_devices: bool,
     has_moves: bool,
-    has_old_node: bool,
     /// Records that an earlier attempt applied or skipped. A chunk of only new devices does not count.
     repeated: u64,
 }
@@ -51,11 +48,7 @@ impl Comparison {
                 *self.overflow.entry(name).or_default() += 1;
             }
         }
-        let Some(compared) = compared else {
-            self.has_old_node = true;
-            *self.growth.entry(self.default_hub.clone()).or_default() += ack.created.cast_signed();
-            return;
-        };
+        let Some(compared) = compared else { return };
         if compared.repeated && existing > 0 {
             self.repeated += ack.created + ack.moved + ack.touched + ack.skipped;
         }
@@ -76,9 +69,6 @@ impl Comparison {
     pub(super) fn losses(&self) -> Vec<String> {
         let mut messages =
             Vec::from_iter(self.losses.iter().filter_map(|(kind, loss)| self.describe(*kind, loss)));
-        if self.has_old_node {
-            messages.push(OLD_NODE.to_owned());
-        }
         if self.repeated > 0 {
             messages.push(format!(
                 "an earlier attempt applied or skipped {}, so this run cannot name what was lost; to see the \
@@ -151,7 +141,9 @@ impl Comparison {
             Kind::SkippedNoRevision => format!(
                 "skips {devices} without a `revision` in the file; edit an export, or omit --if-exists"
             ),
-            _ => format!("has a further effect on {devices}; a newer `berth` can describe it"),
+            Kind::Unspecified => {
+                format!("has a further effect on {devices}; a newer `berth` can describe it")
+            }
         };
         Some(format!("the import {effect}"))
     }
@@ -218,13 +210,5 @@ mod tests {
         for (before, after, count) in [(5, 1_000_000, 0), (5, 1_000_001, 1), (1_000_001, 1_000_001, 0)] {
             assert_eq!(Comparison::default().full_hubs(&hub(before), &hub(after)).len(), count);
         }
-    }
-
-    #[test]
-    fn dry_run_on_old_node_counts_new_devices() {
-        let mut comparison = Comparison::new("A.x", false);
-        comparison.acknowledge(&v1::ImportResponse { created: 2, ..Default::default() }, None);
-        assert!(comparison.full_hubs(&hub(999_999), &[]).concat().contains("`a.x` has 1000001 devices"));
-        assert_eq!(comparison.losses(), [OLD_NODE]);
     }
 }

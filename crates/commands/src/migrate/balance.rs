@@ -148,17 +148,9 @@ async fn preview(
     has_nudge: bool,
 ) -> Result<v1::PlanBalanceResponse, Error> {
     if cut_over {
-        let mut request = v1::PlanBalanceCutOverRequest::default();
-        request.spec = spec.clone();
-        request.has_nudge = has_nudge;
-        match client.plan_balance_cut_over(request).await {
-            Ok(response) => {
-                return Ok(v1::PlanBalanceResponse { header: response.header, plan: response.plan });
-            }
-            // A node of an earlier release has only the other call.
-            Err(Error::Refused { code: tonic::Code::Unimplemented, .. }) => {}
-            Err(error) => return Err(error),
-        }
+        let response =
+            client.plan_balance_cut_over(v1::PlanBalanceCutOverRequest { spec, has_nudge }).await?;
+        return Ok(v1::PlanBalanceResponse { header: response.header, plan: response.plan });
     }
     client.plan_balance(v1::PlanBalanceRequest { spec, consistency: None }).await
 }

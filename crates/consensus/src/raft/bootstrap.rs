@@ -358,9 +358,10 @@ async fn join(
                 // succeeded, but it is idempotent: every node returns the same ID for the same data
                 // directory.
                 if !matches!(status.code(), Code::Unavailable | Code::DeadlineExceeded) {
-                    // Every node of a cluster would repeat a Berth error. An error from an unrelated server
-                    // applies only to that address.
-                    if !matches!(ApiError::from(&status), ApiError::Foreign { .. }) {
+                    // Every node of a cluster would repeat a Berth error. A refused certificate, or an error from an
+                    // unrelated server, applies only to that address.
+                    if !matches!(ApiError::from(&status), ApiError::Foreign { .. } | ApiError::Simple { .. })
+                    {
                         if kind == JoinKind::Founder {
                             break;
                         }

@@ -106,11 +106,9 @@ pub fn from_status_bytes(bytes: &[u8]) -> Option<ApiError> {
 }
 
 impl ApiError {
-    /// Creates an error for a reason that has no variant. The reason becomes the prefix of the message.
-    ///
-    /// New reasons get no variant, because that would break programs that match this enum exhaustively.
+    /// Creates an [`ApiError::Simple`].
     pub fn with_reason(code: Code, reason: ErrorReason, message: impl std::fmt::Display) -> Self {
-        Self::Foreign { code, message: format!("{}: {message}", reason_text(reason)) }
+        Self::Simple { code, reason, message: message.to_string() }
     }
 
     /// Converts the error to a status that carries the read token `read_at`.
@@ -123,10 +121,7 @@ impl ApiError {
     /// Like [`Self::into_status`]. `doubt` is the temporary error that `Follow` returns instead of this one.
     pub fn into_status_with_doubt(self, read_at: Option<ReadToken>, doubt: Option<&Self>) -> Status {
         let (code, reason) = classify(&self);
-        let message = truncate_message(match &self {
-            Self::Foreign { message, .. } if reason != ErrorReason::Unspecified => message.clone(),
-            _ => self.to_string(),
-        });
+        let message = truncate_message(self.to_string());
         if reason == ErrorReason::Unspecified {
             return Status::new(code, message);
         }

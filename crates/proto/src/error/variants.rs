@@ -9,13 +9,11 @@ use super::table::{Field, error_table};
 use super::{ApiError, FieldViolation, REPORTED_ITEMS_MAX, rejection};
 use crate::v1::{ErrorReason, NegativeKind};
 
-const FIRST_REASON_WITHOUT_VARIANT: ErrorReason = ErrorReason::DirectoryWentBack;
-
 /// The keys that hold a description. The status message replaces one that the sender omitted.
 const DESCRIPTION_KEYS: [&str; 5] = ["problem", "cause", "state", "what", "waiting_for"];
 
 error_table! {
-    ApiError except Invalid | Rejected | BatchRefused | NoHub | OutcomeUnknown | Foreign;
+    ApiError except Invalid | Rejected | BatchRefused | NoHub | OutcomeUnknown | Simple | TlsFailed | Foreign;
 
     // Azure
     Unavailable, DeviceUnverified: Unverified { device, problem, retry_after as "retry_after_ms" }
@@ -65,12 +63,9 @@ pub(super) fn classify(error: &ApiError) -> (Code, ErrorReason) {
             let code = if *timed_out { Code::DeadlineExceeded } else { Code::Unavailable };
             (code, ErrorReason::WriteOutcomeUnknown)
         }
-        ApiError::Foreign { code, message } => {
-            match message.split_once(": ").and_then(|(prefix, _)| parse_reason(prefix)) {
-                Some(reason) if reason >= FIRST_REASON_WITHOUT_VARIANT => (*code, reason),
-                _ => (*code, ErrorReason::Unspecified),
-            }
-        }
+        ApiError::Simple { code, reason, .. } => (*code, *reason),
+        ApiError::TlsFailed { .. } => (Code::Unauthenticated, ErrorReason::Unspecified),
+        ApiError::Foreign { code, .. } => (*code, ErrorReason::Unspecified),
         _ => classify_row(error),
     }
 }
@@ -141,6 +136,17 @@ pub(super) fn read(
             cause: described().get("cause")?,
             timed_out: status.code() == Code::DeadlineExceeded,
         }),
+        ErrorReason::DirectoryWentBack
+        | ErrorReason::Unauthenticated
+        | ErrorReason::PermissionDenied
+        | ErrorReason::TlsRequired
+        | ErrorReason::IssuerUnavailable
+        | ErrorReason::HistoryTrimmed
+        | ErrorReason::FeatureLevelTooLow => {
+            let prefix = format!("{}: ", reason_text(reason));
+            let message = status.message().strip_prefix(&prefix).unwrap_or(status.message());
+            (status.code() != Code::Ok).then(|| ApiError::with_reason(status.code(), reason, message))
+        }
         _ => match rejection::read(reason, metadata) {
             Some(rejection) => Some(ApiError::Rejected(rejection)),
             None => read_row(reason, &described()),

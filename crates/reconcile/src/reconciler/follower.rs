@@ -32,8 +32,9 @@ impl Reconciler {
         };
         response.map_err(|status| match ApiError::from(&status) {
             ApiError::NotLeader { .. } => ApiError::NoQuorum { cause: "the leadership changed".to_owned() },
-            ApiError::Foreign { message, .. } => {
-                ApiError::NoQuorum { cause: format!("cannot reach the leader: {message}") }
+            // A refusal of this node's certificate says nothing about the caller.
+            ApiError::Foreign { .. } | ApiError::Simple { .. } => {
+                ApiError::NoQuorum { cause: format!("cannot reach the leader: {}", status.message()) }
             }
             error => error,
         })
@@ -75,7 +76,6 @@ impl Reconciler {
             tokio::time::sleep(BATCH_DELAY).await;
             let epochs = std::mem::take(&mut *reconciler.refused_reports.lock());
             let call = peer::forward_request::Call::RefusedReports(peer::RefusedReports { epochs });
-            // An older leader refuses the call. It keeps no backlog.
             drop(reconciler.forward(peer::ForwardRequest { call: Some(call) }).await);
         };
         self.spawn("refused-reports", side_effect(send));

@@ -16,7 +16,6 @@ use super::call::{Call, Empty, LAST_EVENT_ID, inputs};
 use super::reply::{EVENT_STREAM, Event, Events, Page};
 use super::{Route, get, post};
 use crate::problem::Problem;
-use crate::rpc::Responses;
 
 /// Marks a position within the initial devices.
 const INITIAL_PREFIX: &str = "initial-";
@@ -126,16 +125,6 @@ fn start(call: &Call, query: &WatchQuery) -> Result<Option<Start>, Problem> {
     }))
 }
 
-/// `berth console` can be newer than its node.
-async fn open(call: &Call, request: v1::WatchRequest) -> Result<Responses, Problem> {
-    call.rpc.stream(WATCH, &[request]).await.map_err(|mut problem| {
-        if problem.reason == "UNIMPLEMENTED" {
-            problem.detail = "this node's version has no history; upgrade all nodes".to_owned();
-        }
-        problem
-    })
-}
-
 async fn watch_devices(
     call: Call,
     mut query: WatchQuery,
@@ -158,7 +147,7 @@ async fn watch(call: Call, query: WatchQuery, _: Empty) -> Result<Events<Streame
     let filter = Some(v1::DeviceFilter { hub, stamp, statuses, labels, scope });
     let request =
         v1::WatchRequest { filter, device_ids: device, start, stop_at_head, compact, summarize: false };
-    let mut messages = open(&call, request).await?;
+    let mut messages = call.rpc.stream(WATCH, &[request]).await?;
     let batches = Box::pin(async_stream::try_stream! {
         while let Some(message) = messages.next::<v1::WatchResponse>().await? {
             // The first device carries the token, because a client that has stored it must learn of its removal.
@@ -189,7 +178,7 @@ async fn history(call: Call, query: HistoryQuery, _: Empty) -> Result<Page<Devic
         let start = ReadToken::from_text(&token).map_err(|_| Problem::invalid("page_token", problem))?;
         request.start = Some(Start::AfterToken(start.encode()));
     }
-    let mut messages = open(&call, request).await?;
+    let mut messages = call.rpc.stream(WATCH, &[request]).await?;
     while let Some(message) = messages.next::<v1::WatchResponse>().await? {
         if history.changes.len() == page_size && !message.devices.is_empty() {
             return Ok(Page(history, token));

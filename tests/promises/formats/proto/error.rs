@@ -385,13 +385,28 @@ fn missing_metadata_falls_back_to_status_fields() {
 }
 
 #[test]
-fn reason_without_variant_round_trips() {
-    let error = ApiError::with_reason(
-        Code::FailedPrecondition,
-        berth_proto::v1::ErrorReason::DirectoryWentBack,
-        "text",
-    );
-    let status = Status::from(error.clone());
-    assert_eq!(status.get_details_error_info().unwrap().reason, "DIRECTORY_WENT_BACK");
-    assert_eq!(ApiError::from(status), error);
+fn simple_error_has_its_reason_in_the_details_and_the_message() {
+    use berth_proto::v1::ErrorReason;
+    for (code, reason, name) in [
+        (Code::FailedPrecondition, ErrorReason::DirectoryWentBack, "DIRECTORY_WENT_BACK"),
+        (Code::Unauthenticated, ErrorReason::Unauthenticated, "UNAUTHENTICATED"),
+        (Code::PermissionDenied, ErrorReason::PermissionDenied, "PERMISSION_DENIED"),
+        (Code::Unauthenticated, ErrorReason::TlsRequired, "TLS_REQUIRED"),
+        (Code::Unavailable, ErrorReason::IssuerUnavailable, "ISSUER_UNAVAILABLE"),
+        (Code::OutOfRange, ErrorReason::HistoryTrimmed, "HISTORY_TRIMMED"),
+        (Code::FailedPrecondition, ErrorReason::FeatureLevelTooLow, "FEATURE_LEVEL_TOO_LOW"),
+    ] {
+        let error = ApiError::with_reason(code, reason, "a: b");
+        let status = Status::from(error.clone());
+        let info = status.get_details_error_info().unwrap();
+        assert_eq!((info.reason.as_str(), info.metadata.len()), (name, 0));
+        assert_eq!((status.code(), status.message()), (code, format!("{name}: a: b").as_str()));
+        assert_eq!(ApiError::from(status), error);
+    }
+}
+
+#[test]
+fn message_does_not_decide_the_reason() {
+    let error = ApiError::from(Status::unavailable("ISSUER_UNAVAILABLE: from a proxy"));
+    assert_eq!(error.reason(), "UNSPECIFIED");
 }

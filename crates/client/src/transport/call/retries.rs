@@ -147,8 +147,7 @@ impl<'a> Retries<'a> {
 
 /// Returns true if the failure tells the caller more than [`Error::Unavailable`] would.
 fn is_specific(attempt: &AttemptError) -> bool {
-    let is_foreign = matches!(attempt.reason, ApiError::Foreign { .. });
-    !is_foreign || attempt.is_tls_failure() || attempt.explains_outage()
+    !matches!(attempt.reason, ApiError::Foreign { .. })
 }
 
 /// Reports a broken admin call as an unknown outcome. The caller must check the state before retrying.
