@@ -12,7 +12,7 @@ use crate::format::{each, millis, nonzero, percent, text, time};
 use crate::names::{self, Name};
 use crate::next_steps;
 use crate::progress::{self, Progress, Returns};
-use crate::risk::{self, Risk};
+use crate::risk::Risk;
 use crate::standstill::Standstill;
 use crate::waiting::{Reason, Waiting, blocker};
 
@@ -172,7 +172,7 @@ documents! {
         unreachable: u64 = plan.unreachable,
         /// Null without a nudge, because nothing limits the time.
         takes_ms: Option<u64> = plan.takes.as_ref().map(millis),
-        risks: Vec<Risk> = risk::findings([&plan.risks, &plan.advice], &plan.warnings, &[]).0,
+        risks: Vec<Risk> = each(&plan.risks, Risk::new),
         /// The texts of `risks`, and further advice.
         warnings: Vec<String> = plan.warnings.clone(),
     }

@@ -148,11 +148,10 @@ pub fn can_follow(migration: &v1::Migration) -> bool {
 
 /// Returns the command that uncordons the source, if the migration cordoned it and it is still cordoned.
 pub fn uncordon_command(migration: &v1::Migration) -> Option<String> {
-    // An older node does not report the state.
-    if migration.source_cordoned == Some(false) {
+    if !migration.source_cordoned() {
         return None;
     }
-    let spec = migration.spec.as_ref().filter(|spec| spec.cordon_source)?;
+    let spec = migration.spec.as_ref()?;
     let Some(Population::Selector(selector)) = &spec.population else { return None };
     match (selector.hub.as_str(), selector.stamp.as_str()) {
         ("", "") => None,

@@ -11,7 +11,7 @@ use crate::common::{Capacity, Header};
 use crate::format::{amount, each, millis, nonzero, text};
 use crate::migration::{TrafficStep, format_traffic_step};
 use crate::names::Name;
-use crate::risk::{self, Risk};
+use crate::risk::Risk;
 
 /// Maximum number of enrollments that a plan samples.
 pub const ENROLLMENTS_MAX: u32 = 50;
@@ -53,9 +53,9 @@ documents! {
         without_cost: Option<Vec<String>> = (!plan.costs.is_empty()).then(|| unpriced_stamps(plan, context.capacity)),
         traffic: Vec<PlannedTraffic> = each(&plan.traffic, PlannedTraffic::new),
         /// Problems and warnings, the most severe first. A healthy handover has none.
-        risks: Vec<Risk> = findings(plan).0,
+        risks: Vec<Risk> = each(&plan.risks, Risk::new),
         /// Findings of lower severity.
-        advice: Vec<Risk> = findings(plan).1,
+        advice: Vec<Risk> = each(&plan.advice, Risk::new),
         /// The texts of `risks` and `advice`, except those in `unreachable`.
         warnings: Vec<String> = plan.warnings.clone(),
         /// Whether the target can serve the devices. `warnings` repeats the results that are not OK.
@@ -209,12 +209,6 @@ impl Conflict {
             Class::IotEdgeChild => "its parent relationship does not move",
         }
     }
-}
-
-/// Returns the risks and the advice of a plan.
-pub fn findings(plan: &v1::MigrationPlan) -> (Vec<Risk>, Vec<Risk>) {
-    let notes = plan.unreachable.iter().flat_map(|unreachable| &unreachable.notes);
-    risk::findings([&plan.risks, &plan.advice], plan.warnings.iter().chain(notes), &plan.target_checks)
 }
 
 /// Builds the equivalent migration specification, for planning.

@@ -24,18 +24,12 @@ pub struct Progress {
 impl Progress {
     pub fn of(migration: &v1::Migration) -> Self {
         let start = Self { members: migration.population, ..Self::default() };
-        let mut sum =
-            migration.waves.iter().map(|wave| Self::of_wave(migration, wave)).fold(start, |sum, wave| Self {
-                members: sum.members,
-                switched: sum.switched.saturating_add(wave.switched),
-                confirmed: sum.confirmed.saturating_add(wave.confirmed),
-                without_dps: sum.without_dps.saturating_add(wave.without_dps),
-            });
-        // An older node does not report the stragglers of each wave.
-        let settled = migration.members.unwrap_or_default().settled;
-        sum.confirmed =
-            sum.confirmed.min(settled.saturating_add(migration.outcomes.unwrap_or_default().settled));
-        sum
+        migration.waves.iter().map(|wave| Self::of_wave(migration, wave)).fold(start, |sum, wave| Self {
+            members: sum.members,
+            switched: sum.switched.saturating_add(wave.switched),
+            confirmed: sum.confirmed.saturating_add(wave.confirmed),
+            without_dps: sum.without_dps.saturating_add(wave.without_dps),
+        })
     }
 
     pub fn of_wave(migration: &v1::Migration, wave: &v1::MigrationWave) -> Self {
@@ -146,8 +140,7 @@ pub fn caveats(migration: &v1::Migration) -> Vec<String> {
     let left = outcomes.diverted.saturating_add(outcomes.changed_elsewhere).saturating_add(outcomes.removed);
     let counted = [
         (
-            // An older node does not report `unreachable`.
-            migration.members.filter(|_| is_cut_over(migration)).map_or(0, |members| members.arrived).max(migration.unreachable),
+            migration.unreachable,
             "switched in lookups, but not confirmed by Azure; calls to such a device fail until it registers again"
                 .to_owned(),
         ),

@@ -202,8 +202,6 @@ impl Reason {
 
     fn from_hindrance(member: &v1::MigrationMember) -> Self {
         let kind = match member.hindrance_kind.as_str() {
-            // An older node sends no kind.
-            "" => "BLOCKED",
             // This kind includes a device that has answered with an error.
             "NUDGE_UNDELIVERED" => "NUDGE_FAILED",
             kind => kind,

@@ -4,8 +4,9 @@
 
 use std::fmt::Display;
 
+use berth_json::format::each;
 use berth_json::migration::RollbackPlan;
-use berth_json::plan::{self, ENROLLMENTS_MAX, Unreachable};
+use berth_json::plan::{ENROLLMENTS_MAX, Unreachable};
 use berth_json::risk::{self, Risk};
 use berth_proto::convert::{target_not_checked, target_warning};
 use berth_proto::v1::{self, CheckStatus};
@@ -41,7 +42,7 @@ impl Review {
         match planned.as_ref().map(|response| &response.plan) {
             Ok(Some(plan)) => Self {
                 unreachable: plan.unreachable.as_ref().map(Unreachable::new),
-                ..Self::new(plan::findings(plan).0, &plan.target_checks)
+                ..Self::new(each(&plan.risks, Risk::new), &plan.target_checks)
             },
             Ok(None) => Self::failed(&"the plan is missing"),
             Err(error) => Self::failed(error),
@@ -66,8 +67,7 @@ impl Review {
     }
 
     pub fn of_balance(plan: &v1::BalancePlan) -> Self {
-        let warnings = Vec::from_iter(plan.target_checks.iter().filter_map(target_warning));
-        Self::new(risk::findings([&plan.risks, &[]], &warnings, &plan.target_checks).0, &plan.target_checks)
+        Self::new(each(&plan.risks, Risk::new), &plan.target_checks)
     }
 
     pub fn needs_consent(&self) -> bool {
@@ -76,7 +76,7 @@ impl Review {
 
     /// Returns the reason why the target is not known to serve the devices, if any.
     pub fn target_failure(&self) -> Option<String> {
-        let absent = target_not_checked("the target has no active hub, or the node needs an upgrade");
+        let absent = target_not_checked("the target has no active hub");
         let worst = self.target_check.as_ref().unwrap_or(&absent);
         let down = self.risks.iter().find(|risk| risk.is(risk::RiskKind::DestinationDown));
         match (worst.status(), down) {

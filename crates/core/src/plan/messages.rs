@@ -9,7 +9,6 @@ use crate::migration::{Conflict, HUB_PAIRS_MAX, Mode, Population, capacity_error
 use crate::risk::{Risk, RiskKind, Severity};
 use crate::{HubNo, ObjectKind, Rejection, StampNo, Topology, View};
 
-/// The command line of an earlier release recognizes a blocked start by this ending.
 const ACCEPT_NO_LEVER: &str = "you must accept members with no lever";
 
 /// Maximum sources or routes listed in a warning.

@@ -90,7 +90,6 @@ impl Affected {
                 "DPS will not carry twins from {origins}, because the reprovisioning policy resets them or no \
                  registration will name that hub; if the hub works, save them first with `{}`", self.save_command
             ),
-            // The command line of an earlier release asks for confirmation only after these first words.
             RiskKind::TwinOverwritten => format!(
                 "twins that survived an outage will be overwritten, like any other copy at {destinations}: {}, and \
                  DPS replaces each twin when its device arrives; save them first with `{}`",

@@ -135,9 +135,9 @@ impl Peers {
     }
 }
 
-/// Assumes that the peer read its clock in the middle of the call. Older versions report 0.
+/// Assumes that the peer read its clock in the middle of the call.
 fn clock_offset(sent_ms: u64, peer_ms: u64, received_ms: u64) -> Option<i64> {
-    let round_trip = received_ms.checked_sub(sent_ms).filter(|ms| *ms <= ROUND_TRIP_MAX_MS && peer_ms > 0)?;
+    let round_trip = received_ms.checked_sub(sent_ms).filter(|ms| *ms <= ROUND_TRIP_MAX_MS)?;
     i64::try_from(i128::from(peer_ms) - i128::from(sent_ms + round_trip / 2)).ok()
 }
 
@@ -149,7 +149,6 @@ mod tests {
     fn offset_excludes_latency_and_unreliable_samples() {
         assert_eq!(clock_offset(10_000, 10_100, 10_200), Some(0));
         assert_eq!(clock_offset(10_000, 5_100, 10_200), Some(-5_000));
-        assert_eq!(clock_offset(10_000, 0, 10_200), None, "an older version");
         assert_eq!(clock_offset(10_000, 10_001, 20_000), None, "this node stalled");
         assert_eq!(clock_offset(10_000, 10_001, 9_000), None, "the local clock went back");
     }

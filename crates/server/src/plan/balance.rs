@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use berth_core::balance::{self, BalancePlan, BalanceSpec, Cohort, Fleet, Goal};
 use berth_core::plan::{CostChange, PLAN_ENROLLMENTS_MAX, PLAN_PAIRS_MAX};
-use berth_core::risk::{RiskKind, Switch};
+use berth_core::risk::Switch;
 use berth_core::{HubName, LabelSetNo, Labels, Mapping, StampName};
 use berth_edge::scan_pool;
 use berth_migrate::name_groups;
@@ -55,9 +55,6 @@ impl Api {
         let assessment = self.assess(inspection, switch, Vec::new());
         plan.target_checks = assessment.target_checks;
         (plan.risks, _) = split_risks(assessment.findings);
-        // Clients of earlier releases find this risk in the notes.
-        let overwritten = plan.risks.iter().filter(|risk| risk.is(RiskKind::TwinOverwritten));
-        plan.notes.extend(overwritten.map(|risk| risk.text.clone()));
         Ok(v1::PlanBalanceResponse { header, plan: Some(plan) })
     }
 

@@ -37,9 +37,8 @@ struct Token {
     offline_since: Option<u64>,
     #[prost(uint64, optional, tag = "11")]
     awaited_since: Option<u64>,
-    /// Absent in the tokens of 0.7.0.
-    #[prost(uint64, optional, tag = "12")]
-    call_started: Option<u64>,
+    #[prost(uint64, tag = "12")]
+    call_started: u64,
 }
 
 impl Attempt {
@@ -69,7 +68,7 @@ impl Attempt {
             started: time(self.started),
             offline_since: self.offline_since.map(time),
             awaited_since: self.awaited_since.map(time),
-            call_started: Some(time(self.call_started)),
+            call_started: time(self.call_started),
         };
         token.encode_to_vec()
     }
@@ -89,7 +88,7 @@ impl Attempt {
             runs: token.runs,
             backoffs: token.backoffs,
             retried_immediately: token.retried_immediately,
-            call_started: instant(token.call_started.unwrap_or(token.started)),
+            call_started: instant(token.call_started),
             started: instant(token.started),
             offline_since: token.offline_since.map(instant),
             awaited_since: token.awaited_since.map(instant),
