@@ -186,7 +186,7 @@ class HubCalls(Scenario):
             return all(outcome(Call("python", device).future) == device for device in devices)
 
         def migrate(hub: str, *flags: str) -> None:
-            berth("migrate", "create", *devices, f"--to-hub={hub}", "--automatic", "--nudge=reprovision", *flags)
+            berth("migrate", "create", *devices, f"--to={hub}", "--automatic", "--nudge=reprovision", *flags)
             wait_for_calls_at(hub)
 
         wait_until("the devices are connected", are_connected)

@@ -215,7 +215,7 @@ fn migrate_with(cloud: (&'static str, &'static str), credential: &str) {
             read_device().is_enabled() && deployment.successes("entra.") > issued
         });
     }
-    let create = "migrate create --cut-over --automatic --all --to-hub b.azure-devices.TLD --nudge reprovision \
+    let create = "migrate create --cut-over --automatic --all --to b.azure-devices.TLD --nudge reprovision \
                   --traffic sub/stamps/fleet/external/green=weight:7";
     deployment.run(create).assert_exit(0, &[]);
     deployment.until("the device moves", || deployment.is_registered_at("b."));
@@ -265,7 +265,7 @@ fn credential_errors_name_the_cause_and_recover() {
 #[test]
 fn plan_uses_the_quota_of_each_scope_and_hub() {
     let deployment = Deployment::start(("public", "net"), "token-file:token");
-    let plan: Value = deployment.run("migrate plan --all --to-hub b.azure-devices.TLD").out.parse().unwrap();
+    let plan: Value = deployment.run("migrate plan --all --to b.azure-devices.TLD").out.parse().unwrap();
     let rates = |kind: &str| -> Vec<Value> {
         let limits = plan["limits"].as_array().unwrap().iter().filter(|limit| limit["kind"] == kind);
         limits.map(|limit| limit["per_minute"].clone()).collect()
@@ -276,7 +276,7 @@ fn plan_uses_the_quota_of_each_scope_and_hub() {
     assert_eq!(rates("HUB_REGISTRY"), [100, 300]);
     assert!(plan["warnings"].to_string().contains("bulk enrollment update as one"), "{plan}");
 
-    let line = "migrate plan --all --to-hub b.azure-devices.net --nudge reprovision --verbose";
+    let line = "migrate plan --all --to b.azure-devices.net --nudge reprovision --verbose";
     let text = berth_at(&deployment.endpoint, &line.split(' ').collect::<Vec<_>>()).out;
     assert!(text.contains("Note: the estimate counts") && !text.contains("Warning:"), "{text}");
 }
@@ -303,7 +303,7 @@ fn migration_stays_within_the_registration_budget() {
     deployment.run("scope update 0ne1 --budget-percent 3").assert_exit(0, &[]);
     let start = Instant::now();
     deployment
-        .run("migrate create --cut-over --automatic --all --to-hub b.azure-devices.TLD")
+        .run("migrate create --cut-over --automatic --all --to b.azure-devices.TLD")
         .assert_exit(0, &[]);
     deployment.until("all updates begin", || {
         let started = deployment.successes("dps.enrollment.attestation");

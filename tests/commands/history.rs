@@ -33,7 +33,7 @@ fn field(items: &[Value], pointer: &str) -> Value {
 fn history_watch_and_lookup_agree_on_a_rolled_back_cut_over() {
     let bed = bed_with_devices(3);
     bed.json(&words("device assign d0 --hub h2.example --actor anna --reason repair"));
-    bed.json(&words("migrate create --cut-over --to-hub h3.example d0 d1 --reason growth"));
+    bed.json(&words("migrate create --cut-over --to h3.example d0 d1 --reason growth"));
     until_phase(&bed, "1", "STAGED");
     bed.json(&words("migrate start 1 --actor ben"));
     bed.json(&words("migrate rollback 1 --actor cleo --reason errors"));

@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 
 use super::{CommandBed, CommandOutput, TIMEOUT};
 
-const CUT_OVER: [&str; 4] = ["migrate", "create", "--cut-over", "--to-hub"];
+const CUT_OVER: [&str; 4] = ["migrate", "create", "--cut-over", "--to"];
 
 /// A topology of three hubs, with a route, and devices `d0` to `dN` on the first hub.
 pub(super) fn bed_with_devices(devices: usize) -> CommandBed {
@@ -86,7 +86,7 @@ fn create_empty(bed: &CommandBed) -> String {
 #[test]
 fn status_explains_why_members_wait() {
     let bed = bed_with_devices(3);
-    bed.json(&["migrate", "create", "d0", "d1", "--to-hub", "h2.example"]);
+    bed.json(&["migrate", "create", "d0", "d1", "--to", "h2.example"]);
     assert_eq!(status(&bed, "1")["waiting"], json!([]));
     bed.json(&["migrate", "start", "1", "--accept-no-lever"]);
     let waiting = &status(&bed, "1")["waiting"][0];
@@ -100,7 +100,7 @@ fn cut_over_moves_devices_wave_by_wave() {
     let bed = bed_with_devices(300);
     let args = create_args(&[
         "h2.example",
-        "--hub",
+        "--from",
         "h1.example",
         "--wave",
         "50",
@@ -230,7 +230,7 @@ fn cut_over_moves_devices_wave_by_wave() {
 #[test]
 fn rollback_skips_members_changed_elsewhere() {
     let bed = bed_with_devices(40);
-    bed.json(&create_args(&["h2.example", "--hub", "h1.example"]));
+    bed.json(&create_args(&["h2.example", "--from", "h1.example"]));
     bed.json(&["migrate", "stage", "1"]);
     until_phase(&bed, "1", "STAGED");
     bed.assert_fails(1, &["migrate", "rollback", "1"], &["is STAGED", "cancel it instead"]);
@@ -428,7 +428,7 @@ fn create_stages_and_seals_listed_devices() {
     assert_eq!(status(&bed, &number)["population"], 0);
 
     // The command that the plan suggests repeats the IDs.
-    let plan = bed.json(&["migrate", "plan", "--cut-over", "--to-hub", "h3.example", "d5", "d6"]);
+    let plan = bed.json(&["migrate", "plan", "--cut-over", "--to", "h3.example", "d5", "d6"]);
     let next = plan["next_steps"][0].as_str().unwrap();
     assert!(next.ends_with(" d5 d6"), "{next}");
     bed.berth(&next.split(' ').skip(1).collect::<Vec<_>>()).assert_exit(0, &[]);
@@ -483,10 +483,10 @@ fn full_target_is_rejected_before_any_write() {
 #[test]
 fn invalid_migration_requests_are_rejected() {
     let bed = bed_with_devices(3);
-    let from_h1 = ["--hub", "h1.example"];
+    let from_h1 = ["--from", "h1.example"];
     let with = |args: &[&'static str]| create_args(&[args, from_h1.as_slice()].concat());
     let handover = |args: &[&'static str]| {
-        [&["migrate", "create", "--to-hub", "h2.example", "--hub", "h1.example"], args].concat()
+        [&["migrate", "create", "--to", "h2.example", "--from", "h1.example"], args].concat()
     };
     bed.assert_fails(1, &with(&["h1.example"]), &["`h1.example` is both source and target"]);
     bed.assert_fails(3, &with(&["h9.example"]), &["h9.example"]);
@@ -509,11 +509,10 @@ fn invalid_migration_requests_are_rejected() {
     bed.assert_fails(1, &with(&["h2.example"]), &["`h2.example`", "CORDONED"]);
     for invalid in [
         create_args(&["h2.example"]),
-        create_args(&["h2.example", "d1", "--hub", "h1.example"]),
-        create_args(&["h2.example", "--hub", "h1.example", "--handover"]),
-        create_args(&["h2.example", "--hub", "h1.example", "--wave", "0"]),
-        create_args(&["h2.example", "--hub", "h1.example", "--to-stamp", "prod-1"]),
-        vec!["migrate", "create", "--cut-over", "--hub", "h1.example"],
+        create_args(&["h2.example", "d1", "--from", "h1.example"]),
+        create_args(&["h2.example", "--from", "h1.example", "--wave", "0"]),
+        create_args(&["h2.example", "--from", "h1.example", "--to", "prod-1"]),
+        vec!["migrate", "create", "--cut-over", "--from", "h1.example"],
         handover(&["--abort-late", "5%"]),
         vec!["migrate", "status", "seventeen"],
         vec!["migrate", "members", "1", "--phase", "moved"],

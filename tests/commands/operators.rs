@@ -29,8 +29,14 @@ fn aliases_match_their_commands() {
         ("hub list --json", "hub list -o json"),
         ("--json hub list -o jsonl", "hub list -o jsonl"),
         ("version", "--version"),
-        ("migrate plan --from h1.example --to prod-1", "migrate plan --hub h1.example --to-stamp prod-1"),
-        ("migrate plan --from test-1 --to h2.example", "migrate plan --stamp test-1 --to-hub h2.example"),
+        (
+            "migrate plan --from h1.example --to prod-1",
+            "migrate plan --from hub:h1.example --to stamp:prod-1",
+        ),
+        (
+            "migrate plan --from test-1 --to h2.example",
+            "migrate plan --from stamp:test-1 --to hub:h2.example",
+        ),
     ] {
         let (actual, expected) = (run(&bed, alias), run(&bed, command));
         assert_eq!((actual.code, actual.out), (0, expected.out), "{alias}: {}", actual.err);

@@ -97,7 +97,7 @@ fn devices_that_cannot_return_are_listed_by_cause() {
         "hub cordon closed.example --reason test",
         "hub delete gone.example",
         "hub update h1.example --hard 1",
-        "migrate create --cut-over --to-hub h3.example d2 d3 --reason test",
+        "migrate create --cut-over --to h3.example d2 d3 --reason test",
     ] {
         run(&bed, &format!("berth {line}")).assert_exit(0, &[]);
     }
@@ -226,7 +226,7 @@ fn changes_between_preview_and_write_are_kept() {
     let late = bed.file("late.csv", &format!("device_id,hub,labels\n{late}n0,h2.example,late=yes\n"));
     let (endpoint, out) = (bed.endpoint.clone(), OutputBuffer::default());
     let interfere = move || {
-        let stage = ["migrate", "create", "--cut-over", "--to-hub", "h3.example", "d10", "--reason", "test"];
+        let stage = ["migrate", "create", "--cut-over", "--to", "h3.example", "d10", "--reason", "test"];
         for args in [
             &["import", &late][..],
             &["device", "remove", "d15"],

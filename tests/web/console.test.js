@@ -205,7 +205,7 @@ function editRoles(from, to) {
  */
 async function startMove(fleet, flags) {
   await fleet.startFleet({ nodes: 1, devices: 20 });
-  await fleet.berth(`migrate create --hub ${HUBS.test} --to ${HUBS.prod} ${flags}`);
+  await fleet.berth(`migrate create --from ${HUBS.test} --to ${HUBS.prod} ${flags}`);
   if (!flags.includes('--automatic')) {
     await fleet.berth('migrate stage 1');
     await eventually('the migration starts', () => fleet.json('migrate start 1'));
@@ -531,7 +531,7 @@ test('pages show a wait for the operator, a finished rollback, a cordon and the 
   const page = await open(t, '', `${home}drift`);
   assert.match(await page.locator('main').innerText(), /Devices compared\s+3\n/);
 
-  await small.berth(`migrate create --hub ${HUBS.test} --to ${HUBS.prod} --wave 1`);
+  await small.berth(`migrate create --from ${HUBS.test} --to ${HUBS.prod} --wave 1`);
   await small.berth('migrate stage 1');
   await eventually('the migration starts', () => small.json('migrate start 1'));
   const member = await eventually('a member is instructed', async () => (await small.json('migrate members 1 --phase instructed'))[0]);
@@ -668,20 +668,6 @@ for (const javaScriptEnabled of [true, false]) {
     await eventually('the lookup switches', async () => (await small.json('lookup lone')).hub === HUBS.prod);
   });
 }
-
-test('a form as an earlier release sent it still applies', async (t) => {
-  const small = new Cluster();
-  t.after(() => small.stop());
-  await small.startFleet({ nodes: 1, devices: 1 });
-  const home = `http://${small.address(0)}/console/`;
-  const page = await open(t, '', `${home}new-migration?from=hub:${HUBS.test}&to=hub:${HUBS.prod}`);
-  await click(page, 'Show the plan');
-  const token = await page.locator('[name=plan_token]').inputValue();
-  await page.request.post(`${home}new-migration`, { form: { from: `hub:${HUBS.test}`, to: `hub:${HUBS.prod}`, plan_token: token } });
-  const seen = (await small.json('migrate status 1')).history.at(-1).revision;
-  await page.request.post(`${home}action?do=cancel&id=1&seen=${seen}`, { form: { reason: 'x' } });
-  assert.match((await small.json('migrate status 1')).phase, /^CANCEL/);
-});
 
 test('the fleet page leads with a rejected nudge, and names its button', async (t) => {
   const small = new Cluster();

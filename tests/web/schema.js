@@ -46,7 +46,7 @@ async function main() {
     for (const first of [6, 8, 10, 12]) {
       await cluster.berth(`migrate create ${meter(first)} ${meter(first + 1)} --to ${HUBS.prod} --wave 1`);
     }
-    await cluster.berth(`migrate create --hub ${HUBS.test} --percent 50% --to prod-1 --cut-over`);
+    await cluster.berth(`migrate create --from ${HUBS.test} --percent 50% --to prod-1 --cut-over`);
     const args = [
       ...['--config-file', cluster.write('schemathesis.toml', CONFIG), 'run'],
       // Hypothesis calls `ast.parse`, which is not thread-safe in Python 3.11. A second worker can crash it.

@@ -221,7 +221,7 @@ impl Fleet {
             device.id.to_owned(),
         ];
         let selection = step.pick(&selections)?;
-        let mode = step.pick(&["--handover", "--cut-over"])?;
+        let mode = step.pick(&["", "--cut-over"])?;
         let nudge = step.pick(&NUDGES)?;
         self.operate(&format!("migrate create {selection} --to {target} {mode} {nudge}")).await
     }

@@ -38,7 +38,7 @@ async fn assert_retired_at(bed: &AzureBed, hub: &str) {
 
 #[tokio::test]
 async fn move_redirects_a_retired_device_after_the_last_wave() {
-    for mode in ["--handover", "--cut-over"] {
+    for mode in ["", "--cut-over"] {
         let bed = with_retired_device().await;
         start_move(&bed, &format!("{mode} --wave 1 --wave rest --ready 100%")).await;
         assert_eq!(bed.enrolled_hub(LIVE).await, B);
@@ -57,9 +57,7 @@ async fn move_redirects_a_retired_device_after_the_last_wave() {
 
 #[tokio::test]
 async fn rollback_returns_a_retired_device() {
-    for (mode, flag) in
-        [("--handover", ""), ("--handover", "--now"), ("--cut-over", ""), ("--cut-over", "--follow")]
-    {
+    for (mode, flag) in [("", ""), ("", "--now"), ("--cut-over", ""), ("--cut-over", "--follow")] {
         let bed = with_retired_device().await;
         start_move(&bed, mode).await;
         assert_retired_at(&bed, B).await;

@@ -54,7 +54,7 @@ async fn watch_old_stragglers(mode: &str) -> AzureBed {
     bed.pass_minutes(24 * 60, 120).await;
     bed.pass_minutes(15, 5).await;
     let calls = bed.count_calls("dps.") - before;
-    println!("stragglers of {mode}: {calls} calls");
+    println!("stragglers with flags `{mode}`: {calls} calls");
     assert!(calls <= 500, "{calls}");
     bed.place_all(&["unit-000007".to_owned()], B).await;
     bed.pass_minutes(60, 60).await;
@@ -63,7 +63,7 @@ async fn watch_old_stragglers(mode: &str) -> AzureBed {
 
 #[tokio::test]
 async fn old_stragglers_of_a_handover_cost_few_calls() {
-    let bed = watch_old_stragglers("--handover").await;
+    let bed = watch_old_stragglers("").await;
     assert_eq!(bed.mapping("unit-000007").await.hub, B);
     bed.stop().await;
 }

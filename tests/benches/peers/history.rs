@@ -221,7 +221,7 @@ async fn flip(
     let hub = format!("target-{}.example.net", rand::random::<u32>());
     let stamp = cli.json("stamp list")[0]["name"].as_str().unwrap().to_owned();
     cli.ok(&format!("hub create {hub} --stamp {stamp}"));
-    let name = cli.json(&format!("migrate create --all --to-hub {hub} --cut-over --timeout 5m"))["name"]
+    let name = cli.json(&format!("migrate create --all --to {hub} --cut-over --timeout 5m"))["name"]
         .as_str()
         .unwrap()
         .to_owned();

@@ -33,7 +33,7 @@ pub async fn run(binary: &str, options: &crate::Options) {
     directory.import(0..options.devices).await;
     let cli = directory.cluster.cli(0);
     cli.ok(&format!("hub create {TARGET} --stamp load"));
-    cli.ok(&format!("migrate create --hub {} --to-hub {TARGET} --cut-over --timeout 5m", fleet::hub(0)));
+    cli.ok(&format!("migrate create --from {} --to {TARGET} --cut-over --timeout 5m", fleet::hub(0)));
     cli.ok("migrate stage migrations/1");
     while cli.json("migrate status migrations/1")["phase"] != "STAGED" {
         sleep(Duration::from_millis(200)).await;

@@ -122,7 +122,7 @@ fn json_output_is_valid_for_empty_and_failed_results() {
 fn actor_is_recorded_in_history() {
     let bed = CommandBed::with_topology();
     bed.json(&["device", "assign", "a", "--hub", "h1.example"]);
-    let create = ["migrate", "create", "--cut-over", "--to-hub", "h2.example", "a", "--actor", "alice"];
+    let create = ["migrate", "create", "--cut-over", "--to", "h2.example", "a", "--actor", "alice"];
     let created = bed.json(&create);
     let history = created["history"].as_array().unwrap();
     assert!(!history.is_empty() && history.iter().all(|change| change["actor"] == "alice"), "{created}");

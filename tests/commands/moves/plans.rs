@@ -18,9 +18,9 @@ fn plan_reports_estimates_and_writes_nothing() {
         "migrate",
         "plan",
         "--cut-over",
-        "--to-hub",
+        "--to",
         "h2.example",
-        "--hub",
+        "--from",
         "h1.example",
         "--wave",
         "50",
@@ -71,7 +71,7 @@ fn plan_reports_estimates_and_writes_nothing() {
 fn plan_conflicts_include_line_numbers() {
     let bed = bed_with_devices(5);
     let ids = bed.file("ids.txt", "d0\n\nnobody\nd1\nd0\n");
-    let args = ["migrate", "plan", "--cut-over", "--to-stamp", "prod-1", "--ids-file", &ids];
+    let args = ["migrate", "plan", "--cut-over", "--to", "prod-1", "--ids-file", &ids];
     let plan = bed.json(&args);
     assert_eq!((&plan["population"], &plan["members"]), (&json!(4), &json!(2)));
     let [unknown, repeated] = [&plan["conflicts"][0], &plan["conflicts"][1]];
@@ -84,7 +84,7 @@ fn plan_conflicts_include_line_numbers() {
     assert!(created.out.contains("2 devices from"), "{}{}", created.out, created.err);
 
     let bad = bed.file("bad.txt", "d0\nd 1\n");
-    let bad = ["migrate", "plan", "--cut-over", "--to-stamp", "prod-1", "--ids-file", &bad];
+    let bad = ["migrate", "plan", "--cut-over", "--to", "prod-1", "--ids-file", &bad];
     let refused = bed.berth(&bad);
     assert_eq!(refused.code, 1);
     assert!(
@@ -102,17 +102,17 @@ fn plan_with_obstacle_exits_with_error() {
         "[[hubs]]\nname = \"h2.example\"\nstamp = \"prod-1\"\ncapacity = { hard = 10 }\n",
     );
     assert_eq!(bed.berth(&["apply", "-f", &file]).code, 0);
-    let args = ["migrate", "plan", "--cut-over", "--to-hub", "h2.example", "--hub", "h1.example"];
+    let args = ["migrate", "plan", "--cut-over", "--to", "h2.example", "--from", "h1.example"];
     let report = bed.berth(&args);
     assert_eq!(report.code, 1, "{}", report.err);
     assert!(report.out.contains("Obstacle: hub `h2.example` is full: 30 more requested"), "{}", report.out);
     assert!(!report.out.contains("Next:"), "{}", report.out);
     bed.assert_fails(
         3,
-        &["migrate", "plan", "--cut-over", "--to-hub", "no.example", "--all"],
+        &["migrate", "plan", "--cut-over", "--to", "hub:no.example", "--all"],
         &["hub `no.example`"],
     );
-    let no_selector = bed.berth(&["migrate", "plan", "--cut-over", "--to-hub", "h2.example"]);
+    let no_selector = bed.berth(&["migrate", "plan", "--cut-over", "--to", "h2.example"]);
     assert!(no_selector.code == 2 && no_selector.err.contains("required"), "{}", no_selector.err);
 }
 

@@ -19,7 +19,7 @@ fn plan_counts_edge_and_child_devices() {
                 arrived,h2.example,iot-edge=true\n";
     bed.json(&["import", &bed.file("edge.csv", rows)]);
     for (population, edge, children) in [("--all", 2, 2), ("gw leaf plain arrived", 1, 1), ("d0", 0, 0)] {
-        let plan = bed.json(&split_args(&format!("migrate plan --to-hub h2.example {population}")));
+        let plan = bed.json(&split_args(&format!("migrate plan --to h2.example {population}")));
         for (class, count, warning) in
             [("IOT_EDGE", edge, "module twins"), ("IOT_EDGE_CHILD", children, "parent relationships")]
         {
@@ -138,21 +138,21 @@ fn commands_warn_above_one_million_devices_per_hub() {
     bed.berth(&["import", &file, "--hub", "h1.example", "--dry-run"])
         .assert_exit(1, &["has 1000001 devices"]);
     assert_eq!(
-        run("migrate create --to-hub h1.example --dry-run a")["warnings"].to_string().find("would hold"),
+        run("migrate create --to h1.example --dry-run a")["warnings"].to_string().find("would hold"),
         None
     );
-    warns(run("migrate plan --to-hub h1.example a b"), "1,000,001");
+    warns(run("migrate plan --to h1.example a b"), "1,000,001");
     warns(run("evacuate h2.example --to test-1 --reason drill --dry-run"), "1,000,001");
-    let output = bed.berth(&split_args("migrate create --to-stamp test-1 --hub h2.example --dry-run"));
+    let output = bed.berth(&split_args("migrate create --to test-1 --from h2.example --dry-run"));
     output.assert_exit(0, &["warning: hub `h1.example` would hold 1,000,001 devices"]);
-    warns(run("migrate create --to-hub h1.example a b"), "1,000,001");
+    warns(run("migrate create --to h1.example a b"), "1,000,001");
     // The reservations of that migration count too.
     warns(run("evacuate h3.example --to h1.example --reason drill"), "1,000,002");
     assert!(!run("suggest").to_string().contains("h1.example"));
     // A small hub with room comes before one at Azure's limit.
     run("hub create small.example --stamp test-1 --hard 5");
     run("device assign extra --hub h2.example");
-    let plan = run("migrate plan --to-stamp test-1 extra");
+    let plan = run("migrate plan --to test-1 extra");
     assert!(!plan["warnings"].to_string().contains("Azure's limit"), "{plan}");
 }
 

@@ -33,7 +33,7 @@ async fn history(cluster: &Cluster, node: usize) -> (Vec<(u64, Change, DeviceEve
 async fn history_survives_a_restore_during_a_cut_over_and_new_nodes() {
     let (mut cluster, _) = start(3).await;
     let (cli, dir) = (cluster.cli(0), data_dir(&cluster, 0));
-    cli.ok("migrate create device-0001 device-0002 --to-hub hub-1.example.net --cut-over --reason closing");
+    cli.ok("migrate create device-0001 device-0002 --to hub-1.example.net --cut-over --reason closing");
     cli.ok("migrate start 1");
     let (before, old_token) = history(&cluster, 0).await;
     assert_eq!((before.len(), &*before[11].1.reason), (12, "closing"));

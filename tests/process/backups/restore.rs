@@ -147,7 +147,7 @@ fn assert_preserved(old: &Value, new: &Value) {
 async fn restore_keeps_the_directory_and_epochs_never_fall() {
     let (mut cluster, caller) = start(3).await;
     let (n1, dir) = (at(&cluster, 0), data_dir(&cluster, 0));
-    succeed(&format!("migrate create device-0001 device-0002 --to-hub hub-1.example.net --cut-over {n1}"));
+    succeed(&format!("migrate create device-0001 device-0002 --to hub-1.example.net --cut-over {n1}"));
     succeed(&format!("migrate start 1 {n1}"));
     eventually(|| async { (list(&cluster, "migrate")[0]["phase"] == "SETTLING").then_some(()) })
         .await

@@ -127,7 +127,7 @@ async fn open_migration(cluster: &Cluster, cli: &Cli) {
     cli.ok(&apply_command(cluster, ""));
     cli.ok("device assign m1 --hub b.example");
     cli.ok("device assign m2 --hub b.example");
-    cli.ok("migrate create m1 m2 --to-hub a.example --cut-over --wave 1 --wave rest");
+    cli.ok("migrate create m1 m2 --to a.example --cut-over --wave 1 --wave rest");
     cli.ok("migrate start 1");
     wait_for_members(cli, ["a.example", "b.example"]).await;
 }

@@ -70,7 +70,7 @@ async fn limit_on_open_migrations_warns_first_and_admits_an_evacuation() {
     let cluster = Cluster::start(binary(), 1, ClusterOptions::production());
     cluster.wait_all_ready().await;
     create_fleet(&cluster);
-    let create = "migrate create --hub b.example.net --to a.example.net --cut-over";
+    let create = "migrate create --from b.example.net --to a.example.net --cut-over";
     let mut client = MigrationServiceClient::new(cluster.long_timeout_channel(0));
     let first = client
         .get_migration(v1::GetMigrationRequest { name: "migrations/1".to_owned(), ..Default::default() });

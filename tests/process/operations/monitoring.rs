@@ -50,7 +50,7 @@ pub fn create_fleet(cluster: &Cluster) {
         "hub create b.example.net --stamp s",
         "device assign d1 --hub a.example.net",
         "device assign d2 --hub a.example.net",
-        "migrate create --hub a.example.net --to b.example.net --cut-over --wave 1",
+        "migrate create --from a.example.net --to b.example.net --cut-over --wave 1",
         "migrate stage 1",
         "migrate start 1",
     ] {

@@ -191,7 +191,7 @@ async fn migration_lines_have_the_specification_and_topology_changes() {
         "route create app.example --stamp s",
         &format!("device assign d1 --hub {A}"),
         &format!(
-            "migrate create --cut-over --hub {A} --status assigned --percent 99.99 --to t --route app.example \
+            "migrate create --cut-over --from {A} --status assigned --percent 99.99 --to t --route app.example \
              --cordon-source --overcommit --ready 0.07% --abort-failed 5% --abort-rolls-back --nudge reconnect"
         ),
         "migrate stage 1",
@@ -336,7 +336,7 @@ async fn own_changes_are_recorded_and_no_revision_is_missing() {
     wait_for_output(&cluster, &format!("reconcile device {}", device(0)), HUBS[1]).await;
     assert!(call_hook_for(&cluster, 0, "new", HOOK_CODE).await.starts_with("HTTP/1.1 200"));
     assert!(call_hook_for(&cluster, 0, "new", "wrong-code").await.starts_with("HTTP/1.1 401"));
-    cluster.cli(0).ok(&format!("migrate create --hub {} --to {} --automatic", HUBS[0], HUBS[1]));
+    cluster.cli(0).ok(&format!("migrate create --from {} --to {} --automatic", HUBS[0], HUBS[1]));
     wait_for(|| cluster.log(0), json!({ "action": "migration.start", "credential": "internal" })).await;
     cluster.stop(0);
 

@@ -76,14 +76,13 @@ async fn suggested_commands_accept_awkward_values() {
     assert_eq!(cli.run_args(&["device", "assign", "--hub", "a.example", label, "--", "-d'1"]).code, Some(0));
     let last_step = |json: serde_json::Value| json["next_steps"].as_array().unwrap().last().unwrap().clone();
 
-    let plan =
-        cli.run_args(&["migrate", "plan", "--stamp=-s", "--to-stamp=-t", label, "--cordon-source"]).out;
+    let plan = cli.run_args(&["migrate", "plan", "--from=-s", "--to=-t", label, "--cordon-source"]).out;
     paste(&cluster, &plan[plan.find("berth migrate create").expect(&plan)..]);
     cli.ok("migrate cancel 1");
     paste(&cluster, last_step(cli.json("migrate status 1")).as_str().unwrap());
     assert_eq!(cli.ok("stamp list").matches("ACTIVE").count(), 2);
 
-    let plan = cli.ok("migrate plan --to-stamp=-t --output json -- -d'1");
+    let plan = cli.ok("migrate plan --to=-t --output json -- -d'1");
     paste(&cluster, last_step(plan.parse().unwrap()).as_str().unwrap());
     assert!(cli.ok("migrate members 2").contains("-d'1"));
 }

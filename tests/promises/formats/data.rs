@@ -198,7 +198,7 @@ async fn format_1_opens_with_all_its_data() {
     berth(&node, "migrate rollback 3").unwrap();
     assert!(berth(&node, "lookup meter-000005").unwrap().contains(r#""hub":"test-1.azure-devices.net""#));
     let level_2 =
-        "migrate create meter-000009 --to-stamp prod-1 --cut-over --wave 1 --abort-late 20% --late-after 1m";
+        "migrate create meter-000009 --to prod-1 --cut-over --wave 1 --abort-late 20% --late-after 1m";
     let error = berth(&node, level_2).unwrap_err();
     assert!(error.contains("feature level 2"), "{error}");
     node.shutdown().await;

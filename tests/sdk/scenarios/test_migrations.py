@@ -10,7 +10,7 @@ DEVICES = [f"unit-{number:06}" for number in range(12)]
 
 
 def migrate(hub: str, *flags: str) -> None:
-    berth("migrate", "create", *DEVICES, "--to-hub", hub, "--automatic", "--nudge", "reprovision", *flags)
+    berth("migrate", "create", *DEVICES, "--to", hub, "--automatic", "--nudge", "reprovision", *flags)
 
 
 class Migrations(Scenario):

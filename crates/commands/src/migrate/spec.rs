@@ -22,19 +22,22 @@ const TRAFFIC: &str = "Routes and traffic";
 #[derive(Debug, Args)]
 #[command(
     group(ArgGroup::new("population").required(true).multiple(true)
-        .args(["ids", "ids_file", "from", "hub", "stamp", "scope", "labels", "status", "percent", "all"])),
+        .args(["ids", "ids_file", "from", "scope", "labels", "status", "percent", "all"])),
     group(ArgGroup::new("selector").multiple(true).conflicts_with_all(["ids", "ids_file"])
-        .args(["from", "hub", "stamp", "scope", "labels", "status", "percent", "all", "cordon_source"]))
+        .args(["from", "scope", "labels", "status", "percent", "all", "cordon_source"]))
 )]
 pub(super) struct SpecArgs {
     #[command(flatten)]
     listed: IdArgs,
     #[command(flatten)]
     selector: SelectorArgs,
-    #[command(flatten)]
-    target: TargetArgs,
-    #[command(flatten)]
-    mode: ModeArgs,
+    /// Target hub, or a stamp whose hubs with free capacity take the members
+    #[arg(long, value_name = "HUB|STAMP", help_heading = TARGET)]
+    to: String,
+    /// Switch all mappings of a wave atomically, then update the enrollments. The default is a handover,
+    /// which switches each mapping when its device arrives
+    #[arg(long, help_heading = TARGET)]
+    cut_over: bool,
     #[command(flatten)]
     pub(super) ramp: RampArgs,
     /// Wave size: a device count, a percentage such as 5%, or rest; repeat for each wave
@@ -60,14 +63,8 @@ pub(super) struct SpecArgs {
 
 #[derive(Debug, Args)]
 struct SelectorArgs {
-    /// Select devices on this hub
-    #[arg(long, alias = "from-hub", hide = true)]
-    hub: Option<String>,
-    /// Select devices in this stamp
-    #[arg(long, alias = "from-stamp", hide = true)]
-    stamp: Option<String>,
     /// Select devices on this hub or stamp
-    #[arg(long, value_name = "HUB|STAMP", conflicts_with_all = ["hub", "stamp"], help_heading = SELECTION)]
+    #[arg(long, value_name = "HUB|STAMP", help_heading = SELECTION)]
     from: Option<String>,
     /// Select devices in this scope
     #[arg(long, help_heading = SELECTION)]
@@ -86,56 +83,23 @@ struct SelectorArgs {
     all: bool,
 }
 
-#[derive(Debug, Args)]
-#[group(multiple = false)]
-struct TargetArgs {
-    /// Target hub, or a stamp whose hubs with free capacity take the members
-    #[arg(long, value_name = "HUB|STAMP", required_unless_present_any = ["to_hub", "to_stamp"], help_heading = TARGET)]
-    to: Option<String>,
-    /// Target hub
-    #[arg(long, value_name = "HUB", hide = true)]
-    to_hub: Option<String>,
-    /// Target stamp; members go to its hubs that have free capacity
-    #[arg(long, value_name = "STAMP", hide = true)]
-    to_stamp: Option<String>,
-}
-
-#[derive(Debug, Args)]
-#[group(multiple = false)]
-struct ModeArgs {
-    /// Switch all mappings of a wave atomically, then update the enrollments. The default is a handover,
-    /// which switches each mapping when its device arrives
-    #[arg(long, help_heading = TARGET)]
-    cut_over: bool,
-    /// Update the enrollments first, and switch each mapping when its device arrives at the target (default)
-    #[arg(long, hide = true)]
-    #[allow(dead_code, reason = "handover is the default, so the flag has no effect")]
-    handover: bool,
-}
-
 impl SpecArgs {
     /// Returns the specification and the listed devices, if any.
     pub(super) async fn into_spec(
-        mut self,
+        self,
         client: &Client,
         screen: &mut Screen,
     ) -> Result<(v1::MigrationSpec, Option<IdList>), Failure> {
-        if let Some(source) = &self.selector.from {
-            match resolve_place(client, source).await? {
-                Place::Hub(hub) => self.selector.hub = Some(hub),
-                Place::Stamp(stamp) => self.selector.stamp = Some(stamp),
-            }
-        }
+        let source = match &self.selector.from {
+            Some(name) => Some(resolve_place(client, name).await?),
+            None => None,
+        };
         let listed = self.listed.into_list(screen)?;
         let spec = SpecInput {
-            mode: self.mode.cut_over.then(|| Name::new(v1::MigrationMode::CutOver.into())),
+            mode: self.cut_over.then(|| Name::new(v1::MigrationMode::CutOver.into())),
             listed: listed.is_some(),
-            selector: listed.is_none().then(|| self.selector.into_input()).transpose()?,
-            target: match self.target {
-                TargetArgs { to_hub: Some(hub), .. } => Place::Hub(hub),
-                TargetArgs { to_stamp: Some(stamp), .. } => Place::Stamp(stamp),
-                TargetArgs { to, .. } => resolve_place(client, &to.unwrap_or_default()).await?,
-            },
+            selector: listed.is_none().then(|| self.selector.into_input(source)).transpose()?,
+            target: resolve_place(client, &self.to).await?,
             waves: self.waves,
             routes: self.routes,
             traffic: self.traffic,
@@ -150,10 +114,15 @@ impl SpecArgs {
 }
 
 impl SelectorArgs {
-    fn into_input(self) -> Result<SelectorInput, Failure> {
+    fn into_input(self, source: Option<Place>) -> Result<SelectorInput, Failure> {
+        let (hub, stamp) = match source {
+            Some(Place::Hub(hub)) => (Some(hub), None),
+            Some(Place::Stamp(stamp)) => (None, Some(stamp)),
+            None => (None, None),
+        };
         let filter = SelectorInput {
-            hub: self.hub,
-            stamp: self.stamp,
+            hub,
+            stamp,
             scope: self.scope,
             labels: self.labels.into_iter().collect(),
             status: self.status.map(|status| Name::new(status.into())),

@@ -44,10 +44,8 @@ struct Form {
 #[serde(default)]
 struct Planned {
     plan_token: String,
-    /// The [`Form::digest`] of the planned values. A form without it has no other values.
+    /// The [`Form::digest`] of the planned values.
     planned: Option<u64>,
-    /// The field keeps its released name.
-    #[serde(rename = "drop_telemetry")]
     accepts_risks: bool,
 }
 
@@ -209,6 +207,9 @@ pub(super) async fn serve(visit: &Visit) -> Result<View, Problem> {
 
 /// Returns the name of the new migration. Listed devices are staged, except those that the plan showed as excluded.
 async fn create(visit: &Visit, form: &Form, shown: &Planned, change: &Change) -> Result<String, Problem> {
+    if shown.planned.is_none() {
+        return Err(Problem::invalid("planned", "is missing; review the plan below, and submit its form"));
+    }
     if !shown.accepts_risks && form.needs_consent(visit).await? {
         return Err(Problem::invalid(
             "plan",
@@ -270,7 +271,7 @@ fn result(
     change: &Change,
 ) -> Markup {
     let consent = html! {
-        @if review.needs_consent() { (checkbox("drop_telemetry", "Move the devices despite the effects above", false)) }
+        @if review.needs_consent() { (checkbox("accepts_risks", "Move the devices despite the effects above", false)) }
     };
     html! {
         (card("Plan", html! { div.body { (plan::show(plan)) p.muted { "Nothing has changed yet." } } }))

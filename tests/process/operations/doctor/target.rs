@@ -6,7 +6,7 @@ use std::process::Stdio;
 use super::*;
 
 const DROPPED: &str = "TELEMETRY_DROPPED";
-const MOVE: &str = "--hub old.azure-devices.net --to-hub new.azure-devices.net";
+const MOVE: &str = "--from old.azure-devices.net --to new.azure-devices.net";
 
 /// A hub whose names, addresses and white space differ from those of every other hub.
 fn resource(name: &str) -> Value {
@@ -75,7 +75,7 @@ async fn start(nodes: usize, others: &[&str]) -> (Subscription, Cluster) {
 }
 
 fn kinds(cluster: &Cluster, target: &str) -> Vec<String> {
-    let (code, out) = berth(cluster, &format!("migrate plan d --to-hub {} --json", hub(target)));
+    let (code, out) = berth(cluster, &format!("migrate plan d --to {} --json", hub(target)));
     assert_eq!(code, 0, "{out}");
     let plan: Value = serde_json::from_str(&out).unwrap();
     plan["target_checks"]
@@ -265,7 +265,7 @@ async fn dropped_telemetry_needs_a_decision() {
     assert_eq!(findings(&cluster, "new").await, [DROPPED]);
     for command in [
         format!("migrate create {MOVE}"),
-        format!("migrate run d --to-hub {} --accept-no-lever", hub("new")),
+        format!("migrate run d --to {} --accept-no-lever", hub("new")),
         format!("balance --create --empty {}", hub("old")),
     ] {
         assert_eq!(berth(&cluster, &format!("{command} --require-target --yes")).0, 1, "{command}");
@@ -274,13 +274,17 @@ async fn dropped_telemetry_needs_a_decision() {
         assert_eq!([DROPPED, "[y/N]", "nothing has changed"].map(|part| text.matches(part).count()), [1; 3]);
     }
     let page = submit_form(&cluster, "");
-    assert!(page.contains(DROPPED) && page.contains("name=\"drop_telemetry\""), "{page}");
-    let token = page.split_once("name=\"plan_token\" value=\"").unwrap().1.split_once('"').unwrap().0;
-    assert!(submit_form(&cluster, &format!("&plan_token={token}")).starts_with("HTTP/1.1 400"));
+    assert!(page.contains(DROPPED) && page.contains("name=\"accepts_risks\""), "{page}");
+    let hidden =
+        |name| page.split_once(&format!("name=\"{name}\" value=\"")).unwrap().1.split_once('"').unwrap().0;
+    let (token, planned) =
+        (format!("&plan_token={}", hidden("plan_token")), format!("&planned={}", hidden("planned")));
+    for fields in [format!("{token}{planned}"), format!("{token}&accepts_risks=true")] {
+        assert!(submit_form(&cluster, &fields).starts_with("HTTP/1.1 400"), "{fields}");
+    }
     assert_eq!(berth(&cluster, "migrate status 1").0, 3);
     assert!(
-        submit_form(&cluster, &format!("&plan_token={token}&drop_telemetry=true"))
-            .starts_with("HTTP/1.1 303")
+        submit_form(&cluster, &format!("{token}{planned}&accepts_risks=true")).starts_with("HTTP/1.1 303")
     );
 
     azure.set_route(true).await;
@@ -382,7 +386,7 @@ async fn national_move_keeps_the_device_host() {
             ["east.device.azure-devices.us"].into_iter().chain(target).map(|name| json!({ "name": name }));
         azure.set_properties(&dps(1), json!({ "iotHubs": Vec::from_iter(links) })).await;
         let plan = || async {
-            Some(berth(&cluster, &format!("migrate plan d --to-hub {west} --json")).1)
+            Some(berth(&cluster, &format!("migrate plan d --to {west} --json")).1)
                 .filter(|plan| plan.contains(kind))
         };
         let plan = eventually(plan).await.expect(kind);
