@@ -196,7 +196,7 @@ async fn forwarded_status(client: &Client, node: &v1::Node) -> Option<v1::Status
     (status.node_id == node.id).then_some(status)
 }
 
-/// Prefers the endpoints. The advertised address helps during a partition, and with nodes of older releases.
+/// Prefers the endpoints. The advertised address helps during a partition.
 async fn node_digest(
     client: &Client,
     node: &v1::Node,

@@ -29,7 +29,7 @@ const OFFLINE_RECALL: Duration = Duration::from_secs(2);
 const PENDING_DELAY_MAX: Duration = Duration::from_secs(5);
 
 /// In the `problem` of a report, only the text after these words can name a file or a credential.
-/// `ReportResponse` is a stable API, and cannot gain a field that says so.
+/// Gateways of 0.9.0 hide that text by these words, so they must not change.
 pub const NO_ACCESS: &str = "no access to Azure";
 
 /// A hub call that has not reached its device.

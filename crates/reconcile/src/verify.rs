@@ -8,7 +8,7 @@
 //! | `Finding` (`outcome`) | What the check has found | `Changed` | `Negative` | `NotVerified` |
 //! | `Conclusion` (`core/reconcile/conclude`) | Whether an absent device is gone | None | `TooEarly`, and after DPS's lag `Gone` | None |
 //! | `Answer` (`server/rpc/report/answer`) | What the app may be told | `for_finding` | `unverified`, then `gone` | `unverified` |
-//! | `ReportResponse` | The same, in the released API | `CHANGED`, with `east` | `NOT_VERIFIED`, then `NEGATIVE` | `NOT_VERIFIED`, with a delay |
+//! | `ReportResponse` | The same, in the public API | `CHANGED`, with `east` | `NOT_VERIFIED`, then `NEGATIVE` | `NOT_VERIFIED`, with a delay |
 //! | `Decision` (`proto/follow`) | What the caller does next | `CallNow` | `ReportAfter`, then `Final` | `ReportAfter` |
 //! | `Next` (`server/rpc/follow`) | The same, for a caller of `Follow` | `call` | `wait_ms`, then a final `stop` | `wait_ms`, never a final `stop` |
 //!

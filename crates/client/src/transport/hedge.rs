@@ -41,7 +41,7 @@ impl Client {
     pub(crate) fn request_with_actor<Q>(&self, message: Q) -> tonic::Request<Q> {
         let mut request = tonic::Request::new(message);
         let actor: String = self.options().actor.chars().filter(|c| matches!(c, ' '..='~')).collect();
-        // Nodes of earlier releases read only the ASCII form.
+        // A text header can hold only ASCII.
         if actor != self.options().actor {
             let name = tonic::metadata::MetadataValue::from_bytes(self.options().actor.as_bytes());
             request.metadata_mut().insert_bin(berth_auth::ACTOR_BINARY_HEADER, name);

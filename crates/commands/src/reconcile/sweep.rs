@@ -197,7 +197,7 @@ async fn watch(client: &Client, mut sweep: v1::Sweep, screen: &mut Screen) -> Re
     Ok(sweep)
 }
 
-/// Returns `None` if the leader is too old to count, or describes another sweep.
+/// Returns `None` if the leader has not responded, or describes another sweep.
 fn hubs_changed(sweep: &v1::Sweep, observed: &v1::GetObservationsResponse) -> Option<u64> {
     (observed.sweep_began? == sweep.began?).then_some(observed.sweep_hubs_changed)
 }

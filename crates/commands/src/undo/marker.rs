@@ -2,7 +2,7 @@
 
 use berth_client::v1;
 
-/// This text is a stored format, not a message. Histories of earlier releases contain it, so it must not change.
+/// This text is a stored format, not a message. Stored histories contain it, so it must not change.
 const MARKER: &str = "undo of revision";
 
 /// Returns the default reason of an undo. It omits the actor, whose name could exceed the length of a reason.

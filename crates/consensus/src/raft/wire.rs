@@ -72,7 +72,7 @@ pub fn append_request(request: AppendEntriesRequest<BerthConfig>) -> pb::AppendR
     }
 }
 
-/// Builds a heartbeat without log positions. An older release accepts it as a normal heartbeat.
+/// Builds a heartbeat without log positions.
 pub fn confirmation_request(vote: Vote) -> pb::AppendRequest {
     let request = AppendEntriesRequest { vote, prev_log_id: None, leader_commit: None, entries: Vec::new() };
     pb::AppendRequest { confirm_only: true, ..append_request(request) }
@@ -92,7 +92,7 @@ pub fn from_append_request(
     })
 }
 
-/// Refuses two faulty requests that a leader before Berth 0.4 can send, and that openraft would accept.
+/// Refuses two kinds of invalid requests that openraft would accept.
 fn check_append(request: &pb::AppendRequest, term: u64) -> Result<(), WireError> {
     // A stream can stall while its node loses and regains the leadership. Its entries may then never commit.
     if let Some(committed) = request.committed.filter(|committed| committed.term > term) {

@@ -257,7 +257,7 @@ async fn send(
     };
     let not_run = match header_code(&response) {
         Code::Ok => return Ok(Some(response)),
-        // The node runs a release without forwarding. If it has passed the probe, it lacks only this method.
+        // The server at this address takes no forwarded calls. One that has passed the probe lacks only this method.
         Code::Unimplemented => !is_probed,
         _ => Status::from_header_map(response.headers()).is_some_and(|status| is_peer_rejection(&status)),
     };

@@ -54,7 +54,6 @@ impl AzureAccess {
                 let raft = &self.node.raft;
                 for member in raft.status().members.into_iter().filter(|member| member.id != raft.id()) {
                     let call = call.clone();
-                    // Older nodes refuse the call.
                     calls.push(async move {
                         drop(raft.call_peer(member.id, &member.node, call, CALL_TIMEOUT).await)
                     });

@@ -14,7 +14,7 @@ use crate::rpc::Api;
 const LEADER_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Api {
-    /// Returns the default if the leader does not respond in time, or is too old to know the call.
+    /// Returns the default if the leader does not respond in time.
     pub(crate) async fn activity(&self, migration: &Migration) -> MigrationActivity {
         if MoveDirection::from_migration(migration).is_none() {
             return MigrationActivity::default();

@@ -1,6 +1,4 @@
 //! `RoutingService`: lookups and topology edits with routing endpoints.
-//!
-//! It is a separate service because an older node would ignore a new field in an existing request.
 
 use berth_proto::convert::routing_messages;
 use berth_proto::error::ApiError;

@@ -1,7 +1,7 @@
 //! Sends read barriers on one long-lived stream per peer.
 //!
 //! A stream and its connection run on the runtime that first uses them, so a barrier needs no hand-off between
-//! threads. If a peer is older or its stream has failed, the caller uses unary calls.
+//! threads. If a peer's stream has failed, the caller uses unary calls.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -179,7 +179,7 @@ impl AccessControl {
                 refusal::missing_role(caller, method, permission, self.authenticator.digest().is_some())
             }
             None if caller.roles.allows(Role::Admin) => return Ok(()),
-            // Clients detect older releases by UNIMPLEMENTED.
+            // A newer client learns from UNIMPLEMENTED that this node lacks the method.
             None => return Err(errors::no_such_service()),
         };
         self.audit.refusal(CallInfo::new(Some(caller), account.remote(), method.name(), headers), &status);
