@@ -5,6 +5,7 @@ use berth_json::migration::Place;
 use berth_json::names::Name;
 use berth_json::plan::Plan;
 use berth_ops::action::accepts_members;
+use berth_ops::formula;
 use berth_ops::review::Review;
 use berth_ops::spec::{Invalid, RampInput, SelectorInput, SpecInput};
 use berth_ops::start::{Disconnect, NewMove, Request};
@@ -61,8 +62,9 @@ impl Form {
     }
 
     fn ids(&self) -> Vec<String> {
+        let cells = self.device_ids.split(['\n', '\t']).map(|cell| formula::unescape(cell.trim()));
         // IDs may contain commas.
-        self.device_ids.split_whitespace().map(str::to_owned).collect()
+        cells.flat_map(str::split_whitespace).map(str::to_owned).collect()
     }
 
     fn new_move(&self, change: &Change, plan_token: &str) -> Result<NewMove, Problem> {
@@ -280,5 +282,16 @@ fn result(
             input type="hidden" name="planned" value=(form.digest());
             (confirmation(change, consent, ("Create the migration", "primary"), "migrations"))
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn ids_may_be_pasted_from_an_export() {
+        let form = Form { device_ids: "' +49\r\n'=2\r\n ' -a,b\t' @c\nd e".to_owned(), ..Form::default() };
+        assert_eq!(form.ids(), ["+49", "'=2", "-a,b", "@c", "d", "e"]);
     }
 }
