@@ -8,6 +8,7 @@
 
 use std::io::{self, ErrorKind, Read, Write};
 
+use data_encoding::HEXLOWER;
 use ring::digest::{Context, SHA256, SHA256_OUTPUT_LEN};
 
 use crate::file::BackupError;
@@ -30,7 +31,7 @@ impl<T> Hashed<T> {
 
     /// The SHA-256 so far, in hexadecimal.
     pub fn sha256(&self) -> String {
-        self.hash.clone().finish().as_ref().iter().map(|byte| format!("{byte:02x}")).collect()
+        HEXLOWER.encode(self.hash.clone().finish().as_ref())
     }
 
     fn add(&mut self, bytes: &[u8]) {

@@ -15,6 +15,7 @@ use std::collections::BTreeSet;
 use std::io::{self, Read, Write};
 
 use berth_azure::{Cloud, CredentialRef, Endpoints};
+use data_encoding::HEXLOWER;
 use ring::digest::{Context, SHA256};
 
 pub use account::{AzureAccess, DEFAULT_CREDENTIAL};
@@ -121,7 +122,7 @@ fn checksum(mut reader: impl Read) -> io::Result<String> {
     let (mut context, mut buffer) = (Context::new(&SHA256), vec![0; 1 << 16]);
     loop {
         match reader.read(&mut buffer)? {
-            0 => return Ok(context.finish().as_ref().iter().map(|byte| format!("{byte:02x}")).collect()),
+            0 => return Ok(HEXLOWER.encode(context.finish().as_ref())),
             len => context.update(&buffer[..len]),
         }
     }

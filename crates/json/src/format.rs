@@ -39,8 +39,7 @@ pub fn nonzero<T: Default + PartialEq>(number: T) -> Option<T> {
 }
 
 pub fn hex(bytes: &[u8]) -> String {
-    let digits = bytes.iter().flat_map(|byte| [byte >> 4, byte & 0xf]);
-    digits.filter_map(|digit| char::from_digit(digit.into(), 16)).collect()
+    data_encoding::HEXLOWER.encode(bytes)
 }
 
 /// Converts each item of a list.

@@ -2,6 +2,7 @@
 
 use berth_core::Revision;
 use bytes::Bytes;
+use data_encoding::{HEXLOWER, HEXLOWER_PERMISSIVE};
 use uuid::Uuid;
 
 const FORMAT: u8 = 1;
@@ -56,7 +57,7 @@ impl ReadToken {
 
     /// Like [`Self::encode`], but in hexadecimal.
     pub fn to_text(&self) -> String {
-        to_hex(&self.encode())
+        HEXLOWER.encode(&self.encode())
     }
 
     pub fn from_text(text: &str) -> Result<Self, TokenError> {
@@ -91,7 +92,7 @@ impl SnapshotToken {
         out.extend_from_slice(&self.page.to_be_bytes());
         out.extend_from_slice(&self.row.to_be_bytes());
         out.extend_from_slice(&self.filter.to_be_bytes());
-        to_hex(&out)
+        HEXLOWER.encode(&out)
     }
 
     pub fn decode(text: &str) -> Result<Self, TokenError> {
@@ -140,7 +141,7 @@ impl PlanToken {
         let Self { revision, inputs_hash: basis, members, digest, duration_ms: takes_ms, candidates: asked } =
             *self;
         let numbers = [revision, basis, members, digest, takes_ms, asked].map(u64::to_be_bytes);
-        to_hex(&[[FORMAT].as_slice(), numbers.as_flattened()].concat())
+        HEXLOWER.encode(&[[FORMAT].as_slice(), numbers.as_flattened()].concat())
     }
 
     pub fn decode(text: &str) -> Result<Self, TokenError> {
@@ -161,25 +162,11 @@ impl PlanToken {
     }
 }
 
-fn to_hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
-}
-
 /// Decodes exactly `count` bytes.
 fn from_hex(text: &str, count: usize) -> Result<Vec<u8>, TokenError> {
-    let digits = text.as_bytes();
-    if digits.len() != count * 2 {
-        return Err(TokenError);
-    }
-    let (pairs, _) = digits.as_chunks::<2>();
-    pairs.iter().map(|pair| parse_hex_byte(*pair)).collect::<Option<Vec<u8>>>().ok_or(TokenError)
+    HEXLOWER_PERMISSIVE.decode(text.as_bytes()).ok().filter(|bytes| bytes.len() == count).ok_or(TokenError)
 }
 
 fn take<const N: usize>(bytes: &[u8]) -> Result<([u8; N], &[u8]), TokenError> {
     bytes.split_first_chunk::<N>().map(|(head, rest)| (*head, rest)).ok_or(TokenError)
-}
-
-fn parse_hex_byte([high, low]: [u8; 2]) -> Option<u8> {
-    let digit = |byte: u8| char::from(byte).to_digit(16).and_then(|digit| u8::try_from(digit).ok());
-    Some(digit(high)? << 4 | digit(low)?)
 }

@@ -5,6 +5,7 @@ use std::fmt;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use berth_io::Secret;
+use data_encoding::HEXLOWER;
 use ring::digest::{SHA256, SHA256_OUTPUT_LEN, digest};
 use ring::rand::{SecureRandom as _, SystemRandom};
 
@@ -24,7 +25,7 @@ pub struct StaticTokenHash(String);
 
 impl StaticTokenHash {
     pub fn of(token: &str) -> Self {
-        Self(digest(&SHA256, token.as_bytes()).as_ref().iter().map(|byte| format!("{byte:02x}")).collect())
+        Self(HEXLOWER.encode(digest(&SHA256, token.as_bytes()).as_ref()))
     }
 
     /// Rejects the hash of the empty string, which a script produces from an unset variable.

@@ -8,6 +8,7 @@ use berth_auth::tls::{CA_FILE, CERTIFICATE_FILE, fetch_chain};
 use berth_commands::failure::{EXIT_DONE, EXIT_REFUSED, EXIT_UNAVAILABLE, Failure};
 use berth_commands::screen::Screen;
 use berth_commands::table::{Column, cell};
+use data_encoding::HEXLOWER;
 use ring::digest::{SHA256, digest};
 use serde::Serialize;
 use time::OffsetDateTime;
@@ -98,8 +99,6 @@ fn row(source: &str, certificate: &Certificate) -> Row {
         now if now + EXPIRY_WARNING > certificate.not_after => "EXPIRING",
         _ => "CURRENT",
     };
-    let sha256: Vec<_> =
-        digest(&SHA256, &certificate.der).as_ref().iter().map(|b| format!("{b:02x}")).collect();
     Row {
         source: source.to_owned(),
         subject: certificate.subject.clone(),
@@ -108,7 +107,7 @@ fn row(source: &str, certificate: &Certificate) -> Row {
         valid_from: format_date(certificate.not_before),
         expires_at: format_date(certificate.not_after),
         status,
-        sha256: sha256.concat(),
+        sha256: HEXLOWER.encode(digest(&SHA256, &certificate.der).as_ref()),
     }
 }
 

@@ -7,6 +7,7 @@ use berth_consensus::directory::data_loss;
 use berth_core::{DeviceId, HubName, ObjectKind, Revision, ScopeName, StampName, Timestamp};
 use berth_edge::listener::{Allowance, Holder};
 use berth_edge::{audit, scan_pool};
+use berth_json::format::hex;
 use berth_proto::ReadToken;
 use berth_proto::convert::{Consistency, filter_labels, status_from, time_message};
 use berth_proto::error::ApiError;
@@ -56,7 +57,7 @@ impl Api {
         let start = match (token, &request.start) {
             (Some((field, token)), _) => {
                 let token = ReadToken::decode(token).map_err(|_| {
-                    let shown: String = token.iter().take(32).map(|byte| format!("{byte:02x}")).collect();
+                    let shown = hex(token.get(..32).unwrap_or(token));
                     invalid(field, format!("`{shown}` is not a read token"))
                 })?;
                 self.directory.read(Consistency::AtLeast(token)).await?;
