@@ -282,6 +282,8 @@ fn bad_input_names_its_field_and_changes_nothing() {
     send(&bed, put, &["content-type: text/plain"], valid).assert_problem(415, "UNSUPPORTED_MEDIA_TYPE");
     send(&bed, put, &["origin: http://other.example"], valid).assert_problem(403, "CROSS_ORIGIN");
     send(&bed, put, &["host: other.example"], valid).assert_problem(403, "HOST_NOT_ALLOWED");
+    send(&bed, put, &["host: other.example", "authorization: x"], valid)
+        .assert_problem(403, "HOST_NOT_ALLOWED");
     send(&bed, "PATCH /v1/devices/d1", &[], valid).assert_problem(405, "METHOD_NOT_ALLOWED");
     assert_eq!(digest(), before);
 }

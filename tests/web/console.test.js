@@ -26,6 +26,8 @@ const COLOR_RULES = ['color-contrast', 'link-in-text-block'];
 const cluster = new Cluster();
 /** Its move needs five minutes to stall, so it starts before the first test. */
 const stalling = new Cluster();
+/** The name of a website that has pointed it at the plain node of `stalling`. */
+const REBOUND_NAME = 'rebound.example';
 const STALL_MS = 5 * 60_000;
 const base = `https://${cluster.address(0)}/console/`;
 /** @type {Record<string, string>} */
@@ -227,7 +229,8 @@ before(async () => {
   await cluster.berth('certs create certs');
   cluster.env.BERTH_TLS = 'certs/node';
   // The resolver rule keeps the browser's own background requests on this machine.
-  const args = ['--disable-quic', '--no-proxy-server', '--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.*'];
+  const rules = `MAP ${REBOUND_NAME} ${stalling.subnet}.1, MAP * ~NOTFOUND, EXCLUDE 127.*`;
+  const args = ['--disable-quic', '--no-proxy-server', `--host-resolver-rules=${rules}`];
   [browser] = await Promise.all([
     chromium.launch({ executablePath: process.env.BERTH_CHROMIUM, args }),
     cluster.startFleet({ nodes: 3, devices: 40, moreArguments: () => ['--tls', 'certs/node', '--access', 'access.toml'] }),
@@ -734,6 +737,23 @@ test('a page reports the loss of its node or of the quorum, and recovers', async
   await Promise.all([cluster.startNode(0), cluster.startNode(2)]);
   await page.locator('body:not(.stale)').waitFor();
   await sees(observer, '3 of 3 nodes reachable');
+});
+
+test('a website that has rebound its name cannot use a plain node, even with a token header', async (t) => {
+  const page = await browser.newPage();
+  t.after(() => page.close());
+  const origin = `http://${REBOUND_NAME}:7400`;
+  // The site serves its page before its name changes.
+  await page.route(`${origin}/`, (route) => route.fulfill({ contentType: 'text/html', body: '<title>Other</title>' }));
+  await page.goto(origin);
+  for (const header of ['authorization', 'berth-authorization']) {
+    for (const [method, path] of [['GET', '/v1/devices'], ['DELETE', `/v1/devices/${meter(0)}`]]) {
+      const request = { path, options: { method, headers: { [header]: 'x' } } };
+      const answer = await page.evaluate(async ({ path, options }) => (await fetch(path, options)).json(), request);
+      assert.equal(answer.reason, 'HOST_NOT_ALLOWED', `${method} with ${header}`);
+    }
+  }
+  assert.equal((await stalling.json(`lookup ${meter(0)}`)).device_id, meter(0));
 });
 
 test('the first page of a fleet with 200 hubs is under 100 KB', async (t) => {

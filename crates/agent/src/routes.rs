@@ -12,7 +12,7 @@ use berth_frontend::buffers::BodyError;
 use berth_web::AllowedHosts;
 use berth_web::parts::{self, BODY_BYTES_MAX, Problem};
 use bytes::Bytes;
-use http::header::{ALLOW, AUTHORIZATION, CACHE_CONTROL, CONTENT_TYPE, X_CONTENT_TYPE_OPTIONS};
+use http::header::{ALLOW, CACHE_CONTROL, CONTENT_TYPE, X_CONTENT_TYPE_OPTIONS};
 use http::{HeaderValue, Method, Request, Response, StatusCode};
 use http_body_util::Full;
 use hyper::body::Incoming;
@@ -96,10 +96,7 @@ pub(crate) async fn serve(agent: Arc<Agent>, caller: String, request: Request<In
     response
 }
 
-async fn route(agent: &Arc<Agent>, caller: &str, mut request: Request<Incoming>) -> Answer {
-    // A node trusts any host name from a caller with a token. The agent verifies no token, so none may count.
-    request.headers_mut().remove(AUTHORIZATION);
-    request.headers_mut().remove(berth_auth::TOKEN_HEADER);
+async fn route(agent: &Arc<Agent>, caller: &str, request: Request<Incoming>) -> Answer {
     parts::check_origin(&request, false, &AllowedHosts::default()).map_err(errors::for_origin)?;
     let path = request.uri().path();
     let expected = if matches!(path, "/v1/lookup" | "/v1/retry") { Method::POST } else { Method::GET };

@@ -96,7 +96,7 @@ async fn serve(
         return Ok(response);
     };
     *request.uri_mut() = uri;
-    // A token would lift the check of the host name, but this server verifies none.
+    // These headers would reach the cluster, where a token outranks the operator's certificate.
     request.headers_mut().remove(http::header::AUTHORIZATION);
     request.headers_mut().remove(berth_auth::TOKEN_HEADER);
     Ok(berth_web::serve(request.map(Body::new), Arc::new(cluster), &AllowedHosts::default()).await)

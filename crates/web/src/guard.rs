@@ -2,15 +2,16 @@
 
 use std::net::IpAddr;
 
-use http::header::{AUTHORIZATION, HOST, ORIGIN};
+use http::header::{HOST, ORIGIN};
 use http::uri::Authority;
 use http::{Request, StatusCode};
 
 use crate::problem::Problem;
 
-/// The host names that plain requests without a token may use, besides `localhost` and IP addresses.
+/// The host names that plain requests may use, besides `localhost` and IP addresses.
 ///
-/// A website can point its own name at a node (DNS rebinding). It has no token and no certificate for that name.
+/// A website can point its own name at a node (DNS rebinding). It can then send any header, but it has no
+/// certificate for that name.
 #[derive(Debug, Clone, Default)]
 pub struct AllowedHosts(Vec<String>);
 
@@ -38,8 +39,7 @@ pub fn check<B>(request: &Request<B>, is_tls: bool, hosts: &AllowedHosts) -> Res
     let headers = request.headers();
     let header = |name: &str| headers.get(name).map(|value| value.to_str().unwrap_or_default());
     let host = request.uri().authority().map(Authority::as_str).or_else(|| header(HOST.as_str()));
-    let has_token = headers.contains_key(AUTHORIZATION) || headers.contains_key(berth_auth::TOKEN_HEADER);
-    if let Some(host) = host.filter(|host| !is_tls && !has_token && !hosts.allows(host)) {
+    if let Some(host) = host.filter(|host| !is_tls && !hosts.allows(host)) {
         let detail = format!(
             "`{host}` is not a known name of this node; use its IP address, or add the name to the setting `http_hosts`"
         );
@@ -69,14 +69,21 @@ mod tests {
     }
 
     #[test]
-    fn unknown_host_needs_tls_or_a_token() {
+    fn unknown_host_needs_tls() {
         for host in ["127.0.0.1:7400", "[::1]:7400", "LOCALHOST", "Berth.example:80", "berth.example."] {
             assert_eq!(refusal("GET", &[("host", host)], false), None, "{host}");
         }
         for host in ["other.example", "127.0.0.1.other.example", "localhost.other.example", ""] {
             assert_eq!(refusal("GET", &[("host", host)], false).unwrap(), "HOST_NOT_ALLOWED");
             assert_eq!(refusal("GET", &[("host", host)], true), None);
-            assert_eq!(refusal("GET", &[("host", host), ("authorization", "Bearer t")], false), None);
+        }
+    }
+
+    #[test]
+    fn token_does_not_admit_an_unknown_host() {
+        for header in ["authorization", berth_auth::TOKEN_HEADER] {
+            let headers = [("host", "other.example"), (header, "Bearer t")];
+            assert_eq!(refusal("GET", &headers, false).unwrap(), "HOST_NOT_ALLOWED");
         }
     }
 

@@ -14,7 +14,7 @@ pub struct SecurityConfig {
     pub http_tls: Option<PathBuf>,
     /// Further host names that plain HTTP/JSON and console requests may use.
     pub http_hosts: Vec<String>,
-    /// The role file.
+    /// The role file. It needs `tls`.
     pub access: Option<PathBuf>,
     /// `None` writes audit records to the node's log.
     pub audit_file: Option<PathBuf>,
@@ -27,7 +27,7 @@ impl Config {
     }
 
     pub(super) fn check_security(&self) -> Result<(), ConfigError> {
-        let SecurityConfig { tls, tls_name, http_tls, http_hosts, .. } = &self.security;
+        let SecurityConfig { tls, tls_name, http_tls, http_hosts, access, .. } = &self.security;
         if berth_auth::tls::check_node_name(tls_name).is_err() {
             return Err(invalid_value(
                 "tls_name",
@@ -40,6 +40,14 @@ impl Config {
         if let Some(name) = http_hosts.iter().find(|name| !is_name(name)) {
             let problem = "expected host names without a scheme, port or wildcard, separated by commas";
             return Err(invalid_value("http_hosts", name, problem));
+        }
+        // Without TLS, a caller without a token is `admin`, and the leader cannot trust the caller that a follower names.
+        if let Some(path) = access
+            && tls.is_none()
+        {
+            let problem = "roles need TLS, or every caller would have full access; run `berth certs create certs` and \
+                           set `tls` (--tls certs/node), or remove `access` (--access)";
+            return Err(invalid_value("access", path.display(), problem));
         }
         let grpc_allowed = self.insecure || tls.is_some();
         let http_allowed = grpc_allowed || http_tls.is_some();
