@@ -74,6 +74,17 @@ fn check_fails_with_the_message_of_a_start() {
 }
 
 #[test]
+fn role_file_without_tls_is_refused() {
+    let (cli, dir) = (Cli::new(binary()), TempDir::new().unwrap());
+    let roles = concat!(env!("CARGO_MANIFEST_DIR"), "/../deploy/access.toml");
+    let line = configure(&dir, "server", &format!("data_dir = 'DIR/data'\naccess = '{roles}'"));
+    for flags in ["--check", "--check --insecure"] {
+        let error = cli.fail(&format!("{line} {flags}"));
+        assert!(error.contains("set `tls`") && error.contains("remove `access`"), "{error}");
+    }
+}
+
+#[test]
 fn check_reads_credentials_and_compares_ports() {
     let (cli, dir) = (Cli::new(binary()), TempDir::new().unwrap());
     let shared_port = "listen = '127.0.0.1:7499'\nhttp_listen = '127.0.0.1:7499'\n";

@@ -134,7 +134,7 @@ impl Cluster {
         if let Some(folder) = &folder {
             settings += &format!("tls = {folder:?}\ninsecure = {}\n", node.security == Security::Mixed);
         }
-        if self.options.access.is_some() {
+        if self.options.access.is_some() && folder.is_some() {
             settings += &format!("access = {:?}\n", self.access_file());
         }
         NODE_FOLDERS.lock().expect("a poisoned lock").insert(node.client, folder);
