@@ -73,6 +73,15 @@ async fn no_field_stores_or_echoes_a_key() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn scope_cannot_use_a_token_file_by_default() {
+    let cluster = start(ClusterOptions::default()).await;
+    let cli = cluster.cli(0);
+    let refusal = cli.fail(&format!("scope create {SCOPE} --credential-ref token-file:/run/token"));
+    assert!(refusal.contains("azure.allowed_credentials"), "{refusal}");
+    assert_eq!(cli.json("scope list"), json!([]));
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn scopes_use_only_allowed_credentials() {
     let dir = tempfile::tempdir().unwrap();
     let (keys, outside) = (dir.path().join("keys"), dir.path().join("admin"));

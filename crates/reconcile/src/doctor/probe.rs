@@ -140,7 +140,7 @@ impl Prober {
         if !self.config.allowed_credentials.is_restricted() {
             result.checks.push(Subject::new("setting", "azure.allowed_credentials").warning(
                 "UNRESTRICTED_CREDENTIALS",
-                "a caller with the role `topology` can make the node send any of its files or identities to a DPS host",
+                "a caller with the role `topology` can make the node use any of its connection strings or identities at a DPS host",
                 "list the references or folders that scopes may use in azure.allowed_credentials, and restart the node",
             ));
         }

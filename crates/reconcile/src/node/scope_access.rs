@@ -1,7 +1,7 @@
 //! Restricts the credentials that scopes may use.
 //!
-//! A caller with the role `topology` chooses a scope's host and credential reference. Without a restriction, the node
-//! would send any of its one-word files to that host as a token.
+//! A caller with the role `topology` chooses a scope's host and credential reference. With `token-file:`, the node
+//! would send any of its one-word files to that host, so that form must be listed.
 
 use std::mem::discriminant;
 use std::path::{Component, Path, PathBuf};
@@ -11,7 +11,7 @@ use berth_io::blocking::{FILE_TIMEOUT, SharedReads};
 
 static FOLDER_CHECKS: SharedReads<bool> = SharedReads::new(FILE_TIMEOUT);
 
-/// The setting `azure.allowed_credentials`. The default allows every reference.
+/// The setting `azure.allowed_credentials`. The default allows every reference but `token-file:`.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct AllowedCredentials(Option<Vec<Allowed>>);
 
@@ -93,7 +93,14 @@ impl AllowedCredentials {
 
     /// Returns the folder that allows `reference`, or `None` if it needs none.
     fn folder(&self, reference: &CredentialRef) -> Result<Option<&Path>, &'static str> {
-        let Some(entries) = &self.0 else { return Ok(None) };
+        let Some(entries) = &self.0 else {
+            return match reference {
+                CredentialRef::TokenFile(_) => Err(
+                    "a scope can use token-file: only if the node setting azure.allowed_credentials lists the file or its folder",
+                ),
+                _ => Ok(None),
+            };
+        };
         if entries.iter().any(|entry| entry.names(reference)) {
             return Ok(None);
         }
@@ -135,7 +142,6 @@ mod tests {
             "workload-identity",
         ] {
             assert!(allowed.check(&reference(text)).is_err(), "{text}");
-            assert_eq!(AllowedCredentials::default().check(&reference(text)), Ok(()));
         }
         let any = AllowedCredentials::parse(&["workload-identity:*".to_owned()]).unwrap();
         let texts = [
@@ -145,6 +151,15 @@ mod tests {
         ];
         assert_eq!(texts.map(|text| any.check(&reference(text)).is_ok()), [true, true, false]);
         assert!(AllowedCredentials::parse(&[]).unwrap().check(&reference("env:DPS")).is_err());
+    }
+
+    #[test]
+    fn default_allows_everything_but_token_files() {
+        let check = |text| AllowedCredentials::default().check(&reference(text));
+        for text in ["file:/keys/a", "env:DPS", "managed-identity", "workload-identity"] {
+            assert_eq!(check(text), Ok(()), "{text}");
+        }
+        assert!(check("token-file:/run/token").unwrap_err().contains("azure.allowed_credentials"));
     }
 
     #[cfg(unix)]

@@ -418,7 +418,9 @@ impl Api {
         let problem =
             match CredentialRef::parse(text).map(|reference| self.allowed_credentials.check(&reference)) {
                 Ok(Ok(())) => return Ok(()),
-                Ok(Err(problem)) => format!("credential_ref: {problem}; use one that it lists"),
+                Ok(Err(problem)) => format!(
+                    "credential_ref: {problem}; add it there and restart the nodes, or use another reference"
+                ),
                 Err(problem) => format!("credential_ref must name the source of a secret: {problem}"),
             };
         let name = redact(scope.name.as_str()).to_owned();
