@@ -3,7 +3,6 @@
 //! A read resolves a consistency level to one [`Snapshot`], and the handler reads only that snapshot. A write
 //! is encoded, batched and replicated, and returns the state machine's decision.
 
-mod downlevel;
 mod pins;
 mod serving;
 mod token;
@@ -169,20 +168,25 @@ impl Directory {
         match consistency {
             Consistency::Linearizable => self.barrier().await,
             Consistency::Local => {
-                self.inner.serving.check()?;
+                self.check_local_reads()?;
                 Ok(self.read_local())
             }
             Consistency::Bounded(age_max) => {
-                self.inner.serving.check()?;
+                self.check_local_reads()?;
                 let fresh = self.read_local();
                 // If the replica is too stale, a barrier brings it up to date.
                 if fresh.age_bound <= age_max { Ok(fresh) } else { self.barrier().await }
             }
             Consistency::AtLeast(token) => {
-                self.inner.serving.check()?;
+                self.check_local_reads()?;
                 Box::pin(self.wait_for_token(token)).await
             }
         }
+    }
+
+    /// Checks that this node can serve reads without a barrier.
+    fn check_local_reads(&self) -> Result<(), ApiError> {
+        self.inner.serving.check().map_err(|closed| self.floor_error().unwrap_or(closed))
     }
 
     /// Runs `find` on a snapshot that satisfies `consistency`.
@@ -212,7 +216,11 @@ impl Directory {
         // Reads continue during a graceful shutdown, but not after a removal or a fatal error.
         self.inner.serving.check_not_failed()?;
         let point = point.map_err(|e| self.read_error(e))?;
-        self.inner.serving.on_barrier(installs);
+        // The level never falls, so it needs no check while the gate is open.
+        if !self.inner.serving.is_open() {
+            self.check_initialized()?;
+            self.inner.serving.on_barrier(installs);
+        }
         let snapshot = self.inner.reader.snapshot();
         Ok(FreshSnapshot { snapshot, age_bound: point.sent_at.elapsed(), role: point.role })
     }
@@ -246,7 +254,7 @@ impl Directory {
         })
     }
 
-    async fn commit(&self, mut proposal: Proposal) -> Result<Result<Outcome, Rejection>, ApiError> {
+    async fn commit(&self, proposal: Proposal) -> Result<Result<Outcome, Rejection>, ApiError> {
         self.inner.serving.check_not_failed()?;
         if let Err(uninitialized) = self.check_initialized() {
             return match self.inner.raft.leader() {
@@ -255,9 +263,6 @@ impl Directory {
                 }
                 _ => Err(uninitialized),
             };
-        }
-        if let Err(rejection) = downlevel::adapt(&self.newest(), &mut proposal.command) {
-            return Ok(Err(rejection));
         }
         if let Err(rejection) = self.newest().topology().check_no_secret(&proposal.command) {
             return Ok(Err(rejection));
@@ -319,13 +324,18 @@ impl Directory {
         }
     }
 
-    /// The first normal log entry must initialize the cluster, so proposals fail until this node has applied
-    /// it.
+    /// Fails until this node has applied the entries that create the cluster and raise it to the level floor.
     fn check_initialized(&self) -> Result<(), ApiError> {
-        match self.inner.reader.snapshot().cluster() {
-            Some(_) => Ok(()),
-            None => Err(ApiError::NotServing { state: "the cluster is being formed".to_owned() }),
+        let levels = self.inner.raft.links().view().feature_levels();
+        if levels.active > 0 && !levels.is_below_floor() {
+            return Ok(());
         }
+        let forming = || ApiError::NotServing { state: "the cluster is being formed".to_owned() };
+        Err(self.floor_error().unwrap_or_else(forming))
+    }
+
+    fn floor_error(&self) -> Option<ApiError> {
+        Some(ApiError::NotServing { state: self.inner.raft.below_floor()?.to_string() })
     }
 
     /// Decides a proposal on a linearizable snapshot without writing anything.
@@ -337,13 +347,10 @@ impl Directory {
     /// Like [`Directory::dry_run`], but returns the full rejection.
     pub fn try_dry_run(
         &self,
-        mut proposal: Proposal,
+        proposal: Proposal,
     ) -> BoxFuture<'_, Result<(FreshSnapshot, Verdict), ApiError>> {
         Box::pin(async move {
             let fresh = self.barrier().await?;
-            if let Err(rejection) = downlevel::adapt(&fresh.snapshot, &mut proposal.command) {
-                return Ok((fresh, Err(rejection)));
-            }
             if let Err(rejection) = fresh.snapshot.topology().check_no_secret(&proposal.command) {
                 return Ok((fresh, Err(rejection)));
             }

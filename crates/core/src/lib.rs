@@ -85,4 +85,6 @@ pub use topology::{
     Capacity, CapacityError, Cost, Hub, PlaceState, RepairRule, Route, Scope, Stamp, Tier, Topology,
     TopologyChange,
 };
-pub use view::{CASE_VARIANTS_MAX, FEATURE_LEVEL, REPLIES_MAX, REQUEST_ID_AHEAD_MS_MAX, Seats, View};
+pub use view::{
+    CASE_VARIANTS_MAX, FEATURE_LEVEL, LEVEL_FLOOR, REPLIES_MAX, REQUEST_ID_AHEAD_MS_MAX, Seats, View,
+};

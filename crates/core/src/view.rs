@@ -16,6 +16,9 @@ pub const REPLIES_MAX: u64 = 262_144;
 /// [`crate::levels`] names the rules of each level.
 pub const FEATURE_LEVEL: u32 = 10;
 
+/// The lowest feature level at which a node serves. Only code that applies the log needs the rules of lower levels.
+pub const LEVEL_FLOOR: u32 = 10;
+
 /// Maximum time by which a request ID may be ahead of the leader's clock. Evicting an ID from the far future
 /// would make all current IDs look expired.
 pub const REQUEST_ID_AHEAD_MS_MAX: u64 = 10_000;

@@ -1369,6 +1369,9 @@ pub struct HelloResponse {
     /// The retired devices of the hubs and stamps that are nearly full. Only the leader reports them.
     #[prost(message, repeated, tag = "33")]
     pub retired_devices: ::prost::alloc::vec::Vec<super::v1::RetiredDevices>,
+    /// True if the node can neither serve at the cluster's feature level nor raise it.
+    #[prost(bool, tag = "34")]
+    pub below_floor: bool,
 }
 /// Request for `Join`.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

@@ -4,6 +4,7 @@
 berth_io::named_enum!(ConditionKind {
     NoQuorum = "NO_QUORUM",
     NodeNotReady = "NODE_NOT_READY",
+    FeatureLevelTooLow = "FEATURE_LEVEL_TOO_LOW",
     NodeUnreachable = "NODE_UNREACHABLE",
     NodeIsolated = "NODE_ISOLATED",
     ElectionBlocked = "ELECTION_BLOCKED",

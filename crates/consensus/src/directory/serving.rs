@@ -83,11 +83,12 @@ impl ReadGate {
         self.installs.load(Ordering::SeqCst)
     }
 
+    pub(super) fn is_open(&self) -> bool {
+        *self.state.borrow() == GateState::Open
+    }
+
     /// Opens the gate, unless a snapshot was installed during the barrier.
     pub(super) fn on_barrier(&self, installs_before: u64) {
-        if *self.state.borrow() == GateState::Open {
-            return;
-        }
         self.state.send_if_modified(|state| {
             let opens = *state == GateState::Waiting && self.installs() == installs_before;
             if opens {

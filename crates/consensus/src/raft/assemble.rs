@@ -13,6 +13,7 @@ use super::bootstrap::{ResolvedNode, resolve_node};
 use super::changes::{self, Changes};
 use super::discovery::Discovery;
 use super::feature_upgrade;
+use super::floor;
 use super::grouper::Grouper;
 use super::identity::SharedIdentity;
 use super::machine::{MachineView, Raft, RaftMachine};
@@ -168,6 +169,7 @@ pub(super) async fn assemble(
     upkeep.spawn(&mut tasks, "own-term", async |up| up.links.detector().watch_own_term(&up.raft).await);
     upkeep.spawn(&mut tasks, "former-peers", |up| removal::notify_former_peers(up.links));
     upkeep.spawn(&mut tasks, "removal", move |up| removal::watch(up.raft, up.links, Arc::clone(&port)));
+    upkeep.spawn(&mut tasks, "level-floor", |up| floor::raise(up.raft, up.links, up.membership));
     let upgrade_clock = Arc::clone(&clock);
     upkeep.spawn(&mut tasks, "feature-level", move |up| {
         feature_upgrade::watch(up.raft, up.links, up.membership, Arc::clone(&upgrade_clock))

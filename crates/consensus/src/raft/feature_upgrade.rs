@@ -5,7 +5,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use berth_store::machine::FIRST_LEVEL;
+use berth_core::LEVEL_FLOOR;
 use futures_util::future::join_all;
 use openraft::async_runtime::WatchReceiver;
 
@@ -36,7 +36,7 @@ pub(super) async fn watch(
             return;
         }
         let status = NodeStatus::from_raft(*raft.node_id(), &raft);
-        if !status.is_leader || levels.active == 0 {
+        if !status.is_leader || levels.active < LEVEL_FLOOR {
             supported_since = Err(String::new());
             continue;
         }
@@ -84,7 +84,7 @@ async fn common_level(links: &PeerLinks, leader: &NodeStatus, own_level: u32) ->
         let (id, node) = (member.id, &member.node);
         let hello = links.hello(&node.peer_addr).await.ok().filter(|hello| hello.node_id == Some(id));
         match hello.filter(|_| leader.responded_within(id, SILENCE_MAX)) {
-            Some(hello) => Ok(hello.feature_level.max(FIRST_LEVEL)),
+            Some(hello) => Ok(hello.feature_level),
             None => Err(format!("node {id} ({}) does not respond", node.name)),
         }
     });

@@ -24,6 +24,8 @@ pub enum Unfit {
     Unelectable,
     #[error("its disk is nearly full")]
     DiskFull,
+    #[error("it cannot serve until an outdated member is upgraded")]
+    BelowFloor,
 }
 
 /// Fails if the node that reported these facts may not lead.
@@ -36,6 +38,8 @@ pub(super) fn may_lead(node: &HelloResponse) -> Result<(), Unfit> {
         Err(Unfit::Isolated)
     } else if node.stalled {
         Err(Unfit::Stalled)
+    } else if node.below_floor {
+        Err(Unfit::BelowFloor)
     } else if node.free_bytes < node.needed_bytes {
         Err(Unfit::DiskFull)
     } else {
@@ -57,6 +61,7 @@ pub(super) fn local_facts(links: &PeerLinks) -> HelloResponse {
         forked: links.detector().is_forked(),
         isolated: links.health().is_isolated(),
         stalled: links.is_stalled(),
+        below_floor: links.outdated_member.lock().is_some(),
         free_bytes,
         needed_bytes,
         ..HelloResponse::default()
@@ -76,6 +81,7 @@ mod tests {
             (HelloResponse { forked: true, ..healthy() }, Unfit::Forked),
             (HelloResponse { isolated: true, ..healthy() }, Unfit::Isolated),
             (HelloResponse { stalled: true, ..healthy() }, Unfit::Stalled),
+            (HelloResponse { below_floor: true, ..healthy() }, Unfit::BelowFloor),
             (HelloResponse { free_bytes: 9, ..healthy() }, Unfit::DiskFull),
         ] {
             assert_eq!(may_lead(&node), Err(reason));

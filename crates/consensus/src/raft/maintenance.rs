@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use berth_core::LEVEL_FLOOR;
 use berth_store::machine::FIRST_LEVEL;
 use berth_store::payload::{Genesis, RaiseLevel};
 use berth_store::raft::{BerthNode, Payload};
@@ -119,13 +120,13 @@ impl MaintenanceTask {
 
     /// Returns the highest feature level that all founders support.
     ///
-    /// A founder that has never responded to this process counts as the oldest version. The level then rises later.
+    /// A founder that has never responded to this process counts as supporting only the floor. The level then rises later.
     async fn founding_level(&self, current: &MembershipView) -> u32 {
         let mut lowest = self.links.view().feature_levels().supported;
         for (id, node) in current.nodes.iter().filter(|(id, _)| **id != current.id) {
             let hello = self.links.hello_member(*id, &node.peer_addr).await;
             let level = hello.map(|hello| hello.feature_level).or(self.founder_levels.get(id).copied());
-            lowest = lowest.min(level.unwrap_or(FIRST_LEVEL));
+            lowest = lowest.min(level.unwrap_or(LEVEL_FLOOR));
         }
         lowest
     }

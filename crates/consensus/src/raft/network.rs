@@ -84,6 +84,8 @@ pub struct PeerLinks {
     pub has_hung_sync: AtomicBool,
     /// True once a graceful stop has begun. `Hello` reports it.
     pub(super) is_stopping: AtomicBool,
+    /// A responding member that keeps the cluster below the level floor.
+    pub(super) outdated_member: Mutex<Option<String>>,
     pub(super) disk_space: SharedDiskSpace,
     /// The members whose latest `Hello` response reported a stall.
     pub(super) stalled_members: Mutex<BTreeSet<u64>>,
@@ -166,6 +168,7 @@ impl PeerLinks {
             has_blocked_clients: AtomicBool::new(false),
             has_hung_sync: AtomicBool::new(false),
             is_stopping: AtomicBool::new(false),
+            outdated_member: Mutex::default(),
             disk_space: SharedDiskSpace::default(),
             stalled_members: Mutex::default(),
         }

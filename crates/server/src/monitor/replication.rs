@@ -1,6 +1,6 @@
-//! Conditions of the replication: diverged replicas, blocked elections and missing voters.
+//! Conditions of the replication: diverged replicas, blocked elections, an old feature level and missing voters.
 
-use berth_consensus::raft::Divergence;
+use berth_consensus::raft::{BelowFloor, Divergence};
 use berth_io::shell;
 use berth_proto::kinds::ConditionKind;
 use berth_proto::v1::Condition;
@@ -54,6 +54,11 @@ pub(super) fn elections(nodes: &[NodeHealth], blocking_voter: Option<u64>) -> Ve
         )
     });
     blocked.chain(isolated).collect()
+}
+
+pub(super) fn below_floor(node: &str, floor: BelowFloor) -> Condition {
+    let problem = format!("node {node} does not serve: {}", floor.problem);
+    Condition { critical: true, ..warning(ConditionKind::FeatureLevelTooLow, node, problem, &floor.fix) }
 }
 
 pub(super) fn too_few_voters(nodes: &[NodeHealth], expected: usize) -> Option<Condition> {

@@ -163,7 +163,8 @@ async fn open_gate(directory: Directory, health: Health) {
             if *state.borrow() == GateState::Stopping {
                 return;
             }
-            if directory.barrier().await.is_err() {
+            if let Err(error) = directory.barrier().await {
+                health.set_read(readiness(Err(error)));
                 tokio::time::sleep(BARRIER_RETRY_DELAY).await;
             }
         }

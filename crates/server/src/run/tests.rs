@@ -6,6 +6,7 @@ mod checked;
 #[path = "../../../../tests/src/final_check.rs"]
 #[allow(dead_code)]
 mod final_check;
+mod floor;
 #[path = "../../../consensus/src/raft/tests/links.rs"]
 #[allow(dead_code)]
 mod links;

@@ -1,5 +1,7 @@
 //! Feature levels make all nodes apply the same rules while they run different builds.
 
+use berth_core::LEVEL_FLOOR;
+
 use super::checkpoint::feature_level_of;
 use super::meta::MachineMeta;
 
@@ -30,6 +32,13 @@ impl FeatureLevels {
 
     pub(super) fn from_checkpoint(meta: &[u8], known: u32) -> Self {
         Self { active: feature_level_of(meta), supported: known }
+    }
+
+    /// Returns true if the cluster exists, and this build may not serve at its level.
+    ///
+    /// A test imitates an earlier release by supporting less than the floor. Such a node serves at its own level.
+    pub fn is_below_floor(self) -> bool {
+        (FIRST_LEVEL..LEVEL_FLOOR.min(self.supported)).contains(&self.active)
     }
 
     /// Fails if this build does not support the active level.

@@ -1,12 +1,13 @@
 //! Rolling upgrades and feature levels.
 
 use berth_consensus::raft::{StartMode, feature_upgrade};
+use berth_core::LEVEL_FLOOR;
 use berth_store::machine::{FeatureLevels, OpenError};
 
 use super::*;
 
-const OLD: u32 = 1;
-const NEW: u32 = 2;
+const OLD: u32 = LEVEL_FLOOR;
+const NEW: u32 = LEVEL_FLOOR + 1;
 
 impl NodeCluster {
     /// Restarts a node as a build that supports `feature_level`.
@@ -17,7 +18,7 @@ impl NodeCluster {
         self.wait_until_ready().await;
     }
 
-    fn levels(&self) -> Vec<u32> {
+    pub(super) fn levels(&self) -> Vec<u32> {
         self.nodes.iter().map(|node| node.machine.feature_levels().active).collect()
     }
 }
