@@ -263,16 +263,6 @@ impl AzureBed {
         Self { client: node.client(), node, ..self }
     }
 
-    /// Replaces the node with an empty one that supports only this feature level.
-    pub(super) async fn recreate_at_level(self, level: u32) -> Self {
-        let mut old = self.node.shutdown().await;
-        old.dependencies.machine.feature_level = level;
-        let node = NodeBuilder::new(old.settings, old.dependencies).start().await;
-        let bed = Self { client: node.client(), node, ..self };
-        bed.apply_topology().await;
-        bed
-    }
-
     pub(super) async fn run(&self, command: Command) -> serde_json::Value {
         let description = format!("{command:?}");
         self.azure.command(command).await.unwrap_or_else(|error| panic!("{description}: {error}"))

@@ -1,4 +1,4 @@
-//! Hub aliases and device IDs with `;` in commands, at both feature levels.
+//! Hub aliases and device IDs with `;` in commands, and in a log of feature level 1.
 
 use berth_client::v1;
 use berth_core::model::Model;
@@ -54,44 +54,30 @@ fn level_1_log_replays_with_exact_names() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn aliases_work_at_both_levels_and_semicolons_need_level_2() {
-    for feature_level in [1, 2] {
-        let mut builder = NodeBuilder::default();
-        builder.dependencies.machine.feature_level = feature_level;
-        let node = builder.start().await;
-        let client = node.client();
-        let linked_hubs = Some(v1::DesiredLinkedHubs { hubs: NAMES.map(str::to_owned).into() });
-        let desired = Some(v1::DesiredTopology {
-            stamps: vec![v1::DesiredStamp { name: "s".to_owned(), ..Default::default() }],
-            hubs: vec![v1::DesiredHub {
-                name: NAMES[0].to_owned(),
-                stamp: Some("s".to_owned()),
-                ..Default::default()
-            }],
-            scopes: vec![v1::DesiredScope { name: "0ne1".to_owned(), linked_hubs, ..Default::default() }],
+async fn aliases_and_semicolons_work() {
+    let node = NodeBuilder::default().start().await;
+    let client = node.client();
+    let linked_hubs = Some(v1::DesiredLinkedHubs { hubs: NAMES.map(str::to_owned).into() });
+    let desired = Some(v1::DesiredTopology {
+        stamps: vec![v1::DesiredStamp { name: "s".to_owned(), ..Default::default() }],
+        hubs: vec![v1::DesiredHub {
+            name: NAMES[0].to_owned(),
+            stamp: Some("s".to_owned()),
             ..Default::default()
-        });
-        client.apply(v1::ApplyRequest { desired, ..Default::default() }).await.unwrap();
-        let assign = |prefix: &str| {
-            let item = |hub: &str| v1::DeviceAssignment {
-                device_id: format!("{prefix}{hub}"),
-                hub: hub.to_owned(),
-                ..Default::default()
-            };
-            client
-                .batch_assign(v1::BatchAssignRequest { items: NAMES.map(item).into(), ..Default::default() })
+        }],
+        scopes: vec![v1::DesiredScope { name: "0ne1".to_owned(), linked_hubs, ..Default::default() }],
+        ..Default::default()
+    });
+    client.apply(v1::ApplyRequest { desired, ..Default::default() }).await.unwrap();
+    let assign = |prefix: &str| {
+        let item = |hub: &str| v1::DeviceAssignment {
+            device_id: format!("{prefix}{hub}"),
+            hub: hub.to_owned(),
+            ..Default::default()
         };
-        assert_eq!(assign("pump-").await.unwrap().created, 3);
-
-        let applied = node.directory().position().applied;
-        let result = assign("line=4;").await;
-        if feature_level == 1 {
-            let error = format!("{:?}", result.unwrap_err());
-            assert!(error.contains("feature level 2"), "{error}");
-            assert_eq!(node.directory().position().applied, applied, "the command must not reach the log");
-        } else {
-            assert_eq!(result.unwrap().created, 3);
-        }
-        node.shutdown().await;
-    }
+        client.batch_assign(v1::BatchAssignRequest { items: NAMES.map(item).into(), ..Default::default() })
+    };
+    assert_eq!(assign("pump-").await.unwrap().created, 3);
+    assert_eq!(assign("line=4;").await.unwrap().created, 3);
+    node.shutdown().await;
 }

@@ -19,7 +19,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use berth_client::{ApiError, Client, Error, v1};
-use berth_core::{Rejection, counted, levels};
+use berth_core::{Rejection, counted};
 use clap::{Args, ValueEnum};
 use futures_util::future::LocalBoxFuture;
 use parking_lot::Mutex;
@@ -268,13 +268,8 @@ async fn run_import(
     let position = source.position.clone();
     check_hub(&client, args.hub.as_deref()).await?;
     let capacity = read_capacity(&client).await?;
-    let status = client.status(v1::StatusRequest {}).await?;
     let skip_outdated = args.if_exists == IfExists::Unchanged;
-    if (skip_outdated || args.keep_labels) && status.feature_level < levels::HISTORY {
-        let problem = "--keep-labels and --if-exists unchanged need feature level 5; upgrade all nodes";
-        return Err(Failure::refused(problem));
-    }
-    source.set_cluster(status.feature_level, &capacity.hubs);
+    source.set_hubs(&capacity.hubs);
     let comparison = &Mutex::new(Comparison::new(&start.default_hub, source.is_from_azure));
     let unscoped = &Mutex::new(UnscopedRows::new(&client, &start).await);
     let writes = writes.filter(|_| !args.dry_run);

@@ -28,7 +28,7 @@ use crate::risk::{Risk, RiskKind, Switch};
 use crate::{
     BATCH_DEVICES_MAX, Capacity, Command, Decision, DeviceId, HubName, HubNo, Labels, Mapping, ObjectKind,
     Proposal, Rejection, Revision, ScopeName, ScopeNo, Seats, Status, Timestamp, Topology, View, WaveNo,
-    decide, levels,
+    decide,
 };
 
 /// Maximum listed devices in a plan. The planner stores a hash of each to detect duplicates.
@@ -231,8 +231,6 @@ pub struct Planner {
     members: u64,
     digest: u64,
     enrollment_sample: EnrollmentSample,
-    /// Below feature level 9, a selector omits retired devices.
-    selects_retired: bool,
     retired: u64,
     /// A plan reads the enrollments of retired members only if it has no others.
     retired_sample: EnrollmentSample,
@@ -310,7 +308,6 @@ impl Planner {
             members: 0,
             digest: 0,
             enrollment_sample: EnrollmentSample::default(),
-            selects_retired: view.feature_level() >= levels::RETIRED_MEMBERS,
             retired: 0,
             retired_sample: EnrollmentSample::default(),
             conflicts: BTreeMap::new(),
@@ -349,9 +346,7 @@ impl Planner {
                 self.role(hub).map_or_else(|| selector.matches_hub(topology, hub), |role| role.is_selected)
             };
             let fits = |mapping: &Mapping, labels| {
-                is_selected(mapping.hub)
-                    && (self.selects_retired || !mapping.is_retired())
-                    && selector.matches_device(topology, device, mapping, labels)
+                is_selected(mapping.hub) && selector.matches_device(topology, device, mapping, labels)
             };
             if !mapping.zip(labels).is_some_and(|(mapping, labels)| fits(mapping, labels)) {
                 return;

@@ -151,7 +151,6 @@ pub struct JudgeInput<'a> {
     pub absent_ms: u64,
     /// The leader's clock.
     pub now: Timestamp,
-    pub feature_level: u32,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -5,11 +5,11 @@ use berth_core::member_check::{MoveDirection, MoveState};
 use berth_core::migration::{Member, Memo};
 use berth_core::{
     ChunkNo, Command, DeviceId, Epoch, Mapping, MigrationAction, MigrationNo, MigrationStep, Outcome,
-    Proposal, Rejection, Revision, levels,
+    Proposal, Rejection, Revision,
 };
 use berth_proto::disk::REASON_BYTES_MAX;
 use berth_proto::error::ApiError;
-use berth_reconcile::{QueryError, QueryResult, Term, feature_level};
+use berth_reconcile::{QueryError, QueryResult, Term};
 use berth_store::machine::{RowDamage, Snapshot};
 
 /// The actor recorded for automatic steps.
@@ -81,7 +81,7 @@ pub(crate) async fn propose(
 pub async fn remember(term: &Term, no: MigrationNo, memo: Memo) -> QueryResult<()> {
     let snapshot = term.directory.newest();
     let is_new = snapshot.migrations().get(no).is_some_and(|migration| migration.merge_memo(&memo).is_some());
-    if !is_new || feature_level(&snapshot) < levels::MEMOS {
+    if !is_new {
         return Ok(());
     }
     propose(&term.directory, (ACTOR, ""), no, None, MigrationAction::Remember(memo))

@@ -2,7 +2,6 @@
 
 use std::num::NonZeroU32;
 
-use berth_core::migration::LEVEL_6_NEEDED;
 use berth_json::migration::{done, number};
 use berth_json::plan::{ENROLLMENTS_MAX, evacuation_spec};
 use berth_proto::method::Caller;
@@ -67,7 +66,7 @@ impl NewMove {
         caller: &C,
         dry_run: bool,
     ) -> Result<Outcome, StartError<C::Error>> {
-        self.check_options(caller).await?;
+        self.check_options()?;
         let mut outcome = match self.request.clone() {
             Request::Create(request) => {
                 let response =
@@ -92,31 +91,18 @@ impl NewMove {
         Ok(outcome)
     }
 
-    /// Refuses options that would fail after the creation, or that a leader of an earlier release would ignore.
-    async fn check_options<C: Caller>(&self, caller: &C) -> Result<(), StartError<C::Error>> {
+    /// Refuses options that would fail after the creation.
+    fn check_options<E>(&self) -> Result<(), StartError<E>> {
+        let Some(disconnect) = self.disconnect else { return Ok(()) };
         let spec = self.spec();
         let has_nudge =
             spec.ramp.is_some_and(|ramp| !ramp.nudge_method.is_empty() || !ramp.nudge_property.is_empty());
-        let has_options = has_nudge || spec.source_lost;
-        if let Some(disconnect) = self.disconnect {
-            if has_options {
-                return Err(StartError::Refused(
-                    "a disconnect cannot be combined with another nudge or a lost source; remove one"
-                        .to_owned(),
-                ));
-            }
-            return disconnect.check(caller).await;
+        if has_nudge || spec.source_lost {
+            return Err(StartError::Refused(
+                "a disconnect cannot be combined with another nudge or a lost source; remove one".to_owned(),
+            ));
         }
-        if !has_options || matches!(self.request, Request::Create(_)) {
-            return Ok(());
-        }
-        match caller.call(v1::StatusRequest {}).await?.feature_level {
-            5.. => Ok(()),
-            level => Err(StartError::Refused(format!(
-                "--source-lost and the nudge options need feature level 5, but the cluster has level {level}; upgrade \
-                 all nodes and wait ten minutes, or omit them"
-            ))),
-        }
+        disconnect.check()
     }
 }
 
@@ -134,16 +120,8 @@ impl Disconnect {
     }
 
     /// Fails before a migration is created that could not get the nudge.
-    pub async fn check<C: Caller>(self, caller: &C) -> Result<(), StartError<C::Error>> {
-        if let Err(error) = nudge_from(self.message()) {
-            return Err(StartError::Refused(error.to_string()));
-        }
-        match caller.call(v1::StatusRequest {}).await?.feature_level {
-            6.. => Ok(()),
-            level => {
-                Err(StartError::Refused(format!("the cluster has feature level {level}; {LEVEL_6_NEEDED}")))
-            }
-        }
+    pub fn check<E>(self) -> Result<(), StartError<E>> {
+        nudge_from(self.message()).map(drop).map_err(|error| StartError::Refused(error.to_string()))
     }
 
     /// Returns the updated migration.

@@ -5,7 +5,7 @@
 //! every ID that differs. Sweeps and the allocation hook store IDs in the same way.
 //!
 //! An ID that cannot be stored stays in a bounded cache for the leader's term. This covers devices that are not in the
-//! directory and, at feature level 1, migration members.
+//! directory.
 
 mod coverage;
 pub mod pass;
@@ -14,12 +14,8 @@ pub mod scan;
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
-use berth_core::migration::Phase;
 use berth_core::reconcile::{ObservedRegistration, VerifyTrigger};
-use berth_core::{
-    Assign, Command, DeviceId, Epoch, EvidenceSource, Learn, Mapping, Precondition, RegistrationId, Scope,
-    ScopeNo, levels,
-};
+use berth_core::{Command, DeviceId, Epoch, Learn, Mapping, RegistrationId, Scope, ScopeNo};
 use berth_store::machine::Snapshot;
 use parking_lot::Mutex;
 
@@ -27,7 +23,7 @@ use self::coverage::ScanState;
 use self::scan::ScanFreshness;
 use crate::azure::api::EnrollmentRecord;
 use crate::azure::gate::Priority;
-use crate::node::directory::{NO_REGISTRATION, feature_level, served_scope};
+use crate::node::directory::{NO_REGISTRATION, served_scope};
 use crate::outcome::{QueryError, QueryResult};
 use crate::term::Term;
 
@@ -261,36 +257,11 @@ pub(crate) fn holder(
 /// Builds the command that stores `ids`. Returns `None` if it would change nothing.
 fn learn_command(snapshot: &Snapshot, scope: &Scope, ids: &[(DeviceId, RegistrationId)]) -> Option<Command> {
     let mapping = |device: &DeviceId| snapshot.device(device).ok()?.filter(|m| m.scope == Some(scope.no));
-    if feature_level(snapshot) >= levels::LEARNED_IDS {
-        let effective = ids.iter().filter(|(device, id)| match holder(snapshot, scope.no, id) {
-            Some((_, holder)) => holder.registration_is_guess(),
-            None => mapping(device).is_some(),
-        });
-        let devices: Vec<_> = effective.cloned().collect();
-        return (!devices.is_empty())
-            .then(|| Command::Learn(Learn { scope: scope.name.clone(), devices, overrides: false }));
-    }
-    // Level 1 has only assignments, which remove a device from its migration. Any device may join one during staging.
-    let mut phases = snapshot.migrations().open().map(|migration| migration.head.phase);
-    if phases.any(|phase| matches!(phase, Phase::Planned | Phase::Staging)) {
-        return None;
-    }
-    let free = ids.iter().filter(|(_, id)| holder(snapshot, scope.no, id).is_none());
-    let assigns = free.filter_map(|(device, id)| {
-        let mapping = mapping(device).filter(|mapping| mapping.member.is_none())?;
-        Some(Assign {
-            device: device.clone(),
-            hub: None,
-            status: None,
-            labels: None,
-            merge_labels: false,
-            provenance: None,
-            scope: None,
-            registration: Some(id.clone()),
-            precondition: Precondition::Epoch(mapping.epoch),
-            origin: mapping.origin,
-            evidence: EvidenceSource::Dps,
-        })
+    let effective = ids.iter().filter(|(device, id)| match holder(snapshot, scope.no, id) {
+        Some((_, holder)) => holder.registration_is_guess(),
+        None => mapping(device).is_some(),
     });
-    Some(assigns.collect::<Vec<_>>()).filter(|assigns| !assigns.is_empty()).map(Command::BatchAssign)
+    let devices: Vec<_> = effective.cloned().collect();
+    (!devices.is_empty())
+        .then(|| Command::Learn(Learn { scope: scope.name.clone(), devices, overrides: false }))
 }

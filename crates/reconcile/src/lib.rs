@@ -93,8 +93,8 @@ pub use node::NodeContext;
 pub use node::budget::{BudgetKey, GRANT_TTL, Quotas, Rate, ReportRank, Reporter, millis};
 pub use node::config::{AzureConfig, LiveHubCredentials};
 pub use node::directory::{
-    count_mappings, directory_side, dps_address, feature_level, fold_devices, has_destination, has_dps,
-    is_in_transit, missing_dps_reason, served_scope,
+    count_mappings, directory_side, dps_address, fold_devices, has_destination, has_dps, is_in_transit,
+    missing_dps_reason, served_scope,
 };
 pub use node::hook_secrets::load_secrets as load_hook_secrets;
 pub use node::metrics::ReconcileMetrics;

@@ -26,7 +26,7 @@ async fn pointed_group_leaves_a_lost_hub() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn evacuation_learns_ids_of_members_and_locks_none_out() {
-    let mut test = imported(2).await;
+    let mut test = imported().await;
     let epoch = test.bed.mapping("boiler-000000").await.epoch;
     let outage = |out| Command::Outage { service: DPS.to_owned(), out };
     test.bed.run(outage(true)).await;

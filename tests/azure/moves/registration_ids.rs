@@ -30,18 +30,18 @@ pub fn fleet() -> impl Iterator<Item = (String, String)> {
     KINDS.into_iter().flat_map(|(device, id)| ids(device, PER_KIND).zip(ids(id, PER_KIND)))
 }
 
-/// Starts a node at a feature level, beside simulated devices on the first hub. The directory is empty.
-async fn enrolled(level: u32) -> MigrationTest {
-    enrolled_with(level, 3).await
+/// Starts a node beside simulated devices on the first hub. The directory is empty.
+async fn enrolled() -> MigrationTest {
+    enrolled_with(3).await
 }
 
-async fn enrolled_with(level: u32, hub_attempts: u8) -> MigrationTest {
+async fn enrolled_with(hub_attempts: u8) -> MigrationTest {
     let mut emulator = emulator().quota_factor(100).page_rows(4);
     for (device, id) in KINDS {
         emulator = emulator
             .devices(Devices::new(device, PER_KIND).registration_prefix(id).hub_attempts(hub_attempts));
     }
-    let bed = AzureBed::real_time(emulator, 100).await.recreate_at_level(level).await;
+    let bed = AzureBed::real_time(emulator, 100).await;
     for hub in HUBS {
         bed.run(Command::QueryLag { hub: hub.to_owned(), ms: 0 }).await;
     }
@@ -50,8 +50,8 @@ async fn enrolled_with(level: u32, hub_attempts: u8) -> MigrationTest {
     test
 }
 
-pub async fn imported(level: u32) -> MigrationTest {
-    let test = enrolled(level).await;
+pub async fn imported() -> MigrationTest {
+    let test = enrolled().await;
     assert_eq!(import(&test.bed).await.created, u64::from(DEVICES));
     test
 }
@@ -123,28 +123,24 @@ async fn assert_learned(bed: &AzureBed) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn sweep_learns_ids_and_reports_only_real_drift() {
-    for level in [1, 2] {
-        // A device without an identity would soon register again, which ends its drift.
-        let test = enrolled_with(level, 255).await;
-        let (bed, gone) = (&test.bed, "boiler-000001");
-        assert_eq!(import(bed).await.created, u64::from(DEVICES));
-        let epoch = bed.mapping("boiler-000000").await.epoch;
-        bed.hubs[HUBS[0]].delete_identity(&device(gone), &IfMatch::Any).await.unwrap();
-        assert_eq!(drift_after_sweep(bed).await, [(gone.to_owned(), DriftClass::Missing)]);
-        assert_eq!(import(bed).await.unchanged, u64::from(DEVICES));
-        let mapping = bed.mapping("boiler-000000").await;
-        assert_eq!((mapping.registration_id.as_str(), mapping.epoch), ("sn-000000", epoch));
-        if level == 2 {
-            assert_learned(bed).await;
-        }
-        test.stop().await;
-    }
+    // A device without an identity would soon register again, which ends its drift.
+    let test = enrolled_with(255).await;
+    let (bed, gone) = (&test.bed, "boiler-000001");
+    assert_eq!(import(bed).await.created, u64::from(DEVICES));
+    let epoch = bed.mapping("boiler-000000").await.epoch;
+    bed.hubs[HUBS[0]].delete_identity(&device(gone), &IfMatch::Any).await.unwrap();
+    assert_eq!(drift_after_sweep(bed).await, [(gone.to_owned(), DriftClass::Missing)]);
+    assert_eq!(import(bed).await.unchanged, u64::from(DEVICES));
+    let mapping = bed.mapping("boiler-000000").await;
+    assert_eq!((mapping.registration_id.as_str(), mapping.epoch), ("sn-000000", epoch));
+    assert_learned(bed).await;
+    test.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn reports_follow_moves_with_one_scan() {
-    for (level, first) in [(1, "left-000000"), (2, "boiler-000000"), (2, "device@product000000")] {
-        let test = imported(level).await;
+    for first in ["left-000000", "boiler-000000", "device@product000000"] {
+        let test = imported().await;
         test.register_all(&fleet().map(|(_, id)| id).collect::<Vec<_>>(), HUBS[1]).await;
         let others = fleet().map(|(device, _)| device).filter(|device| device != first);
         for device in std::iter::once(first.to_owned()).chain(others) {
@@ -159,7 +155,7 @@ async fn reports_follow_moves_with_one_scan() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn failed_scan_reports_no_orphan() {
-    let test = imported(2).await;
+    let test = imported().await;
     test.bed.run(fail("dps.enrollment.query", 503, None, 1)).await;
     assert_eq!(report(&test.bed, "boiler-000000").await, ReportFinding::NotVerified);
     assert_eq!(drift(&test.bed).await, []);
@@ -169,7 +165,7 @@ async fn failed_scan_reports_no_orphan() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn lookups_read_through() {
-    let test = enrolled(2).await;
+    let test = enrolled().await;
     let scope = v1::DesiredScope { name: SCOPE.to_owned(), read_through: Some(true), ..Default::default() };
     let desired = Some(v1::DesiredTopology { scopes: vec![scope], ..Default::default() });
     test.bed.client.apply(v1::ApplyRequest { desired, ..Default::default() }).await.unwrap();
@@ -182,25 +178,21 @@ async fn lookups_read_through() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn hook_learns_ids_and_refuses_duplicates() {
-    for level in [1, 2] {
-        let test = imported(level).await;
-        for (device, id) in fleet() {
-            assert_eq!(call_hook(&test.bed, &device, &id).await, 200, "{device}");
-        }
-        assert_eq!(drift(&test.bed).await, []);
-        for (device, id) in [("boiler-000000", "new"), ("same-000000", "new"), ("new", "same-000001")] {
-            assert_eq!(call_hook(&test.bed, device, id).await, 409, "{device}");
-        }
-        if level == 2 {
-            assert_learned(&test.bed).await;
-        }
-        test.stop().await;
+    let test = imported().await;
+    for (device, id) in fleet() {
+        assert_eq!(call_hook(&test.bed, &device, &id).await, 200, "{device}");
     }
+    assert_eq!(drift(&test.bed).await, []);
+    for (device, id) in [("boiler-000000", "new"), ("same-000000", "new"), ("new", "same-000001")] {
+        assert_eq!(call_hook(&test.bed, device, id).await, 409, "{device}");
+    }
+    assert_learned(&test.bed).await;
+    test.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn second_enrollment_is_a_duplicate_until_the_first_is_deleted() {
-    let test = imported(2).await;
+    let test = imported().await;
     let bed = &test.bed;
     // One is listed before the device's own enrollment, and one after it.
     let spares = [("boiler-000000", "z-spare"), ("same-000000", "a-spare")];
@@ -236,7 +228,7 @@ async fn sweep_adopts_seeded_devices() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn plan_finds_every_enrollment() {
-    let mut test = imported(2).await;
+    let mut test = imported().await;
     let plan = test.plan(50).await;
     assert_eq!((plan.conflicts, plan.enrollments.unwrap().read), (Vec::new(), DEVICES));
     test.stop().await;
@@ -244,17 +236,14 @@ async fn plan_finds_every_enrollment() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn handover_and_rollback_need_no_sweep() {
-    let runs = [1, 2].map(|level| async move {
-        let mut test = imported(level).await;
-        let ramp = v1::MigrationRamp { nudge_method: "reprovision".to_owned(), ..Default::default() };
-        test.start_handover(v1::MigrationSpec { ramp: Some(ramp), ..Default::default() }).await;
-        test.wait_for_settled(DEVICES).await;
-        test.wait_for_connected(1, DEVICES).await;
-        test.roll_back(false).await;
-        let outcomes = test.wait_for_phase(MigrationPhase::RolledBack).await.outcomes.unwrap();
-        assert_eq!(outcomes.rolled_back, u64::from(DEVICES));
-        test.wait_for_connected(0, DEVICES).await;
-        test.stop().await;
-    });
-    futures_util::future::join_all(runs).await;
+    let mut test = imported().await;
+    let ramp = v1::MigrationRamp { nudge_method: "reprovision".to_owned(), ..Default::default() };
+    test.start_handover(v1::MigrationSpec { ramp: Some(ramp), ..Default::default() }).await;
+    test.wait_for_settled(DEVICES).await;
+    test.wait_for_connected(1, DEVICES).await;
+    test.roll_back(false).await;
+    let outcomes = test.wait_for_phase(MigrationPhase::RolledBack).await.outcomes.unwrap();
+    assert_eq!(outcomes.rolled_back, u64::from(DEVICES));
+    test.wait_for_connected(0, DEVICES).await;
+    test.stop().await;
 }

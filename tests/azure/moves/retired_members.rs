@@ -132,16 +132,3 @@ async fn second_completion_gives_up_a_retired_device() {
     assert_eq!(bed.reach(MigrationPhase::Completed).await.outcomes.unwrap().removed, 1);
     bed.stop().await;
 }
-
-#[tokio::test]
-async fn move_omits_a_retired_device_at_feature_level_8() {
-    let bed = AzureBed::realistic().await.recreate_at_level(8).await;
-    bed.seed("unit-", A, 2).await;
-    bed.finish_sweep().await;
-    bed.delete_identities(&[RETIRED.to_owned()], A).await;
-    bed.finish_sweep().await;
-    start_move(&bed, "").await;
-    assert_eq!(counts(&bed).await, [0, 0, 0]);
-    assert_retired_at(&bed, A).await;
-    bed.stop().await;
-}

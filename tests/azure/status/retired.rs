@@ -65,15 +65,3 @@ async fn hub_that_may_be_emptied_gets_no_such_advice_while_dps_is_down() {
     assert!(!fix(&bed).await.contains("remove"));
     bed.stop().await;
 }
-
-#[tokio::test]
-async fn cluster_without_batch_removals_removes_each_device() {
-    let bed = AzureBed::realistic().await.recreate_at_level(4).await;
-    bed.assign("unit-", A, 5).await;
-    assert_eq!(
-        bed.berth(&format!("device remove --hub {A} --yes")).await.lines().last(),
-        Some("Removed 5 of 5 devices.")
-    );
-    assert_eq!(bed.json("status").await["devices"], 0);
-    bed.stop().await;
-}

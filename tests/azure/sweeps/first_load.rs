@@ -342,14 +342,6 @@ async fn state_and_limit_of_a_hub_do_not_slow_the_load() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn oldest_feature_level_loads_from_pages() {
-    let bed = individuals(FEW).await.recreate_at_level(1).await;
-    let (sweep, _) = sweep(&bed).await;
-    assert_eq!((sweep.adopted, sweep.verified), (u64::from(FEW), 0));
-    bed.stop().await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn next_sweep_corrects_a_move_that_the_pages_missed() {
     let bed = individuals(FEW).await;
     let lag = Duration::from_secs(1_800);

@@ -55,15 +55,6 @@ async fn device_that_has_since_been_enrolled_keeps_its_scope() {
 }
 
 #[tokio::test]
-async fn removal_needs_feature_level_10() {
-    let bed = AzureBed::realistic().await.recreate_at_level(9).await;
-    import_till(&bed).await;
-    assert!(bed.try_berth(ADOPT_ALL).await.1.contains("feature level 10"));
-    assert_eq!(bed.mapping(TILL).await.scope, SCOPE);
-    bed.stop().await;
-}
-
-#[tokio::test]
 async fn handover_follows_a_device_that_does_not_use_its_enrollment() {
     let bed = AzureBed::with_individuals(1).await;
     let devices = Vec::from_iter(ids("unit-", 1));

@@ -1,5 +1,6 @@
 //! Membership changes and leadership transfers through `berth cluster`.
 
+use berth_core::LEVEL_FLOOR;
 use berth_proto::v1;
 use berth_tests::final_check::expect_errors;
 use berth_tests::load::Load;
@@ -120,15 +121,16 @@ async fn missing_voter_is_reported_until_founder_is_replaced() {
 async fn founders_of_different_versions_start_at_lowest_level() {
     let cluster = NodeBuilder::default()
         .start_cluster_with(|index, node| {
-            node.dependencies.machine.feature_level = if index == 2 { 2 } else { 3 }
+            node.dependencies.machine.feature_level =
+                if index == 2 { LEVEL_FLOOR + 1 } else { LEVEL_FLOOR + 2 }
         })
         .await;
     for node in &cluster.nodes {
         let level = || async {
             Some(node.client().status_of(&node.endpoint()).await.ok()?.feature_level)
-                .filter(|level| *level > 1)
+                .filter(|level| *level > LEVEL_FLOOR)
         };
-        assert_eq!(eventually(level).await, Some(2));
+        assert_eq!(eventually(level).await, Some(LEVEL_FLOOR + 1));
     }
     cluster.stop().await;
 }

@@ -120,6 +120,11 @@ async fn format_10_opens_with_all_its_data() {
     compare_with_history("10").await;
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn data_of_release_0_9_0_opens_whole() {
+    compare_with_history("10-0.9.0").await;
+}
+
 /// No listing counts retired members.
 #[tokio::test(flavor = "multi_thread")]
 async fn format_9_keeps_its_retired_members() {
@@ -197,9 +202,5 @@ async fn format_1_opens_with_all_its_data() {
     let node = start(dir.path()).await;
     berth(&node, "migrate rollback 3").unwrap();
     assert!(berth(&node, "lookup meter-000005").unwrap().contains(r#""hub":"test-1.azure-devices.net""#));
-    let level_2 =
-        "migrate create meter-000009 --to prod-1 --cut-over --wave 1 --abort-late 20% --late-after 1m";
-    let error = berth(&node, level_2).unwrap_err();
-    assert!(error.contains("feature level 2"), "{error}");
     node.shutdown().await;
 }

@@ -7,9 +7,9 @@ use berth_core::reconcile::{
     ObservedRegistration, Verdict, VerifyTrigger, adopt, judge,
 };
 use berth_core::{
-    Assign, Command, DeviceId, Epoch, Evidence, EvidenceSource, FEATURE_LEVEL, HubName, HubNo, HubPatch,
-    LabelSetNo, Mapping, MemberEvent, MigrationNo, ObjectPatch, Origin, Precondition, Registration,
-    RepairRule, Revision, Scope, ScopeName, ScopePatch, StampPatch, Status, Timestamp, TopologyEdit, WaveNo,
+    Assign, Command, DeviceId, Epoch, Evidence, EvidenceSource, HubName, HubNo, HubPatch, LabelSetNo,
+    Mapping, MemberEvent, MigrationNo, ObjectPatch, Origin, Precondition, Registration, RepairRule, Revision,
+    Scope, ScopeName, ScopePatch, StampPatch, Status, Timestamp, TopologyEdit, WaveNo,
 };
 use berth_tests::strategies::anonymous;
 use proptest::prelude::*;
@@ -203,7 +203,6 @@ proptest! {
             identities: &Identities::new(),
             trigger: VerifyTrigger::Report,
             now: Timestamp(NOW),
-            feature_level: FEATURE_LEVEL,
         };
         let copied_from_azure = matches!(source, EvidenceSource::Import | EvidenceSource::Dps);
         let gap = updated_s_ago.map(|updated| changed_s_ago - updated);
@@ -253,7 +252,6 @@ proptest! {
             absent_ms: 0,
             scope: &scope, device: &device, mapping: Some(&mapping), move_kind: None, registration: &registration, identities: &identities, trigger,
             now: Timestamp(NOW),
-            feature_level: FEATURE_LEVEL,
         };
         if let Verdict::Write(assign) = judge(&model.topology, &input) {
             prop_assert_eq!(assign.hub, None, "{:?} moved a fresh assignment", registration);
@@ -303,7 +301,6 @@ proptest! {
                 absent_ms: 0,
                 scope: &scope, device: &device, mapping: Some(&before), move_kind: None, registration: &registration, identities: &identities, trigger,
                 now: Timestamp(now),
-                feature_level: FEATURE_LEVEL,
             };
             if let Verdict::Write(assign) = judge(&model.topology, &input) {
                 model.propose(&anonymous(Command::Assign(*assign)), Timestamp(now)).unwrap();
@@ -380,7 +377,6 @@ proptest! {
                 absent_ms: 0,
                 scope: &scope, device: &device, mapping: Some(&before), move_kind: None, registration: &registration, identities: &identities, trigger,
                 now: Timestamp(now),
-                feature_level: FEATURE_LEVEL,
             };
             let verdict = judge(&model.topology, &input);
             if let Verdict::Write(assign) = &verdict {
@@ -440,7 +436,6 @@ proptest! {
             identities: &identities,
             trigger,
             now: Timestamp(NOW),
-            feature_level: FEATURE_LEVEL,
         };
         let verdict = judge(&model.topology, &input(&moving));
         let non_member_verdict = judge(&model.topology, &input(&non_member));
@@ -501,7 +496,6 @@ proptest! {
             absent_ms: 0,
             scope: &scope, device: &device, mapping: None, move_kind: None, registration: &registration, identities: &identities, trigger,
             now: Timestamp(NOW),
-            feature_level: FEATURE_LEVEL,
         };
         let verdict = judge(&model.topology, &input);
         let fits = matches!(&registration, ObservedRegistration::Assigned { hub, device: named, .. }
@@ -547,7 +541,6 @@ fn hub_identity_decides_when_dps_agrees() {
             identities: &Identities::from_iter(Option::map(identity, |identity| (own, identity))),
             trigger: VerifyTrigger::Report,
             now: Timestamp(NOW),
-            feature_level: FEATURE_LEVEL,
         };
         judge(&model.topology, &input)
     };
@@ -609,7 +602,6 @@ proptest! {
             identities: &identities,
             trigger: VerifyTrigger::Background,
             now: Timestamp(NOW),
-            feature_level: FEATURE_LEVEL,
         };
         let drift = match judge(&model.topology, &input) {
             Verdict::Drift(drift) | Verdict::Negative { drift: Some(drift), .. } => drift,

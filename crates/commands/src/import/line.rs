@@ -28,7 +28,6 @@ pub(super) struct Converter {
     pub(super) keeps_labels: bool,
     /// The hub that the cluster gives to rows without one.
     pub(super) default_hub: Option<String>,
-    pub(super) feature_level: u32,
     /// The cluster's hubs by their names in Azure.
     pub(super) hosts: HashMap<String, Vec<String>>,
     /// The stamp of each hub, by host name.
@@ -148,17 +147,17 @@ impl Converter {
         if device.mapping_origin.is_empty() || takes_default_hub {
             return false;
         }
-        let cause = match (device.evidence_source.is_empty(), self.feature_level) {
-            (false, 3..) => return true,
-            (false, _) => "the cluster is below feature level 3",
-            (true, _) if matches!(&*device.mapping_origin, "PLACED" | "MIGRATED") => {
-                "the record has no evidence"
-            }
-            (true, _) => return false,
-        };
-        self.warnings.add("provenance", || {
-            format!("device `{}` loses its origin because {cause}; a sweep can undo its placement", device.id)
-        });
+        if !device.evidence_source.is_empty() {
+            return true;
+        }
+        if matches!(&*device.mapping_origin, "PLACED" | "MIGRATED") {
+            self.warnings.add("provenance", || {
+                format!(
+                    "device `{}` loses its origin because the record has no evidence; a sweep can undo its placement",
+                    device.id
+                )
+            });
+        }
         false
     }
 

@@ -123,8 +123,7 @@ impl ImportSource {
         })
     }
 
-    pub(super) fn set_cluster(&mut self, feature_level: u32, hubs: &[v1::Usage]) {
-        self.converter.feature_level = feature_level;
+    pub(super) fn set_hubs(&mut self, hubs: &[v1::Usage]) {
         self.converter.set_hubs(hubs);
     }
 

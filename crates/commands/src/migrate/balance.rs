@@ -90,7 +90,7 @@ pub async fn run(common: &GlobalArgs, args: BalanceArgs, screen: &mut Screen) ->
     }
     let client = common.client()?;
     if let Some(disconnect) = disconnect {
-        disconnect.check(&client).await?;
+        disconnect.check()?;
     }
     let empty = match &args.empty {
         Some(name) => Some(resolve_place(&client, name).await?.into_message()),

@@ -167,13 +167,7 @@ impl Selection {
     /// Returns a position just before the range, or fails if the history lacks a part of the range.
     async fn start(&self, client: &Client) -> Result<Start, Failure> {
         let status = client.status(v1::StatusRequest {}).await?;
-        let Some(oldest) = status.history.and_then(|history| history.start) else {
-            return Err(Failure::refused(format!(
-                "the cluster has no history to undo: it is at feature level {}, and the history starts at \
-                 level 5, ten minutes after the last node is upgraded",
-                status.feature_level
-            )));
-        };
+        let oldest = status.history.and_then(|history| history.start).unwrap_or_default();
         let before = self.from.value - 1;
         if before < self.from.measure(oldest.revision, oldest.time) {
             // A history that starts at revision 0 lacks nothing.

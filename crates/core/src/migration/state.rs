@@ -359,11 +359,14 @@ impl Migration {
 
     /// Returns true if members of unreleased waves can still be recorded as instructed or arrived.
     pub(crate) fn accepts_early_moves(&self, feature_level: u32) -> bool {
-        let is_open = match self.head.phase {
+        self.is_open_to_early_moves() && feature_level >= levels::EARLY_MOVES
+    }
+
+    fn is_open_to_early_moves(&self) -> bool {
+        match self.head.phase {
             Phase::Cancelling => self.head.finalized_chunks == 0,
             phase => !phase.is_terminal() && phase != Phase::Completing,
-        };
-        is_open && feature_level >= levels::EARLY_MOVES
+        }
     }
 
     /// Counts the source-target pairs over all waves.
@@ -451,11 +454,11 @@ impl Migrations {
     }
 
     /// Returns how a registration affects a member, or `None` if it is judged like any other device.
-    pub fn move_kind(&self, mapping: &Mapping, feature_level: u32) -> Option<MoveKind> {
+    pub fn move_kind(&self, mapping: &Mapping) -> Option<MoveKind> {
         let migration = self.get(mapping.member?.migration)?;
         let is_released = self.is_released(mapping);
         Some(match (migration.spec.mode, migration.head.phase) {
-            _ if !is_released && !migration.accepts_early_moves(feature_level) => return None,
+            _ if !is_released && !migration.is_open_to_early_moves() => return None,
             _ if migration.is_immediate_rollback() => MoveKind::CutOver,
             (_, Phase::RollingBack) => MoveKind::Return,
             _ if !is_released => MoveKind::Staged,

@@ -45,7 +45,7 @@ impl Planner {
         traffic: &[PlannedTraffic],
     ) -> Vec<Risk> {
         let mut advice = Vec::new();
-        if self.retired > 0 && self.selects_retired {
+        if self.retired > 0 {
             let text = format!(
                 "the members include {}; the move redirects such devices last and does not wait for them to \
                  register, but they need seats at the target; a selection with --status assigned leaves them at the source",

@@ -29,7 +29,7 @@ use super::{
 use crate::migration::{Member, MoveKind};
 use crate::{
     Assign, DeviceId, EvidenceSource, Hub, HubName, HubNo, Mapping, MemberEvent, Origin, Precondition,
-    RegistrationId, RepairRule, Status, Timestamp, Topology, levels,
+    RegistrationId, RepairRule, Status, Timestamp, Topology,
 };
 
 type Judgement = Result<Verdict, Unread>;
@@ -117,10 +117,7 @@ impl KnownDevice<'_> {
             _ => ObservedIdentity::Unknown,
         };
         Ok(match identity {
-            ObservedIdentity::Unknown => {
-                // Below this level, the mapping's evidence lacks the time of the retirement.
-                self.input.registration.follows(self.mapping) || self.input.feature_level < levels::RETIREMENT
-            }
+            ObservedIdentity::Unknown => self.input.registration.follows(self.mapping),
             identity => identity != ObservedIdentity::Missing,
         })
     }
@@ -215,7 +212,7 @@ impl KnownDevice<'_> {
 
     /// Returns the verdict for a device that is retired, or must be. DPS names its mapped hub or none.
     fn judge_retirement(&self, identity: ObservedIdentity) -> Result<Option<Verdict>, Unread> {
-        if self.input.feature_level < levels::RETIREMENT || identity.status().is_some() {
+        if identity.status().is_some() {
             return Ok(None);
         }
         let is_missing = identity == ObservedIdentity::Missing;
@@ -440,9 +437,8 @@ impl KnownDevice<'_> {
             };
         }
         let would_retire = has_hub && status == Status::Unassigned;
-        // Only `judge_retirement` retires a moving member. Below `levels::LASTING_MEMBERSHIP`, any write would also end
-        // its membership. An app's call or a poll retires no device, because it can come in the middle of a
-        // registration.
+        // Only `judge_retirement` retires a moving member. An app's call or a poll retires no device, because it can
+        // come in the middle of a registration.
         if self.moving_member().is_some() || (would_retire && !self.input.trigger.may_retire()) {
             return self.negative(None, None);
         }
@@ -462,10 +458,6 @@ impl KnownDevice<'_> {
     fn change_status(&self, status: Status, evidence: EvidenceSource) -> Verdict {
         match self.moving_member() {
             Some(_) if status == Status::Assigned => Verdict::Moved(MemberEvent::Online),
-            // Below this level, any write ends the membership. Apps learn of the revocation, but it is not stored.
-            Some(_) if self.input.feature_level < levels::LASTING_MEMBERSHIP => {
-                Verdict::Negative { kind: NoHubReason::Disabled, ttl_ms: NEGATIVE_TTL_MS, drift: None }
-            }
             _ => self.write(None, status, evidence),
         }
     }

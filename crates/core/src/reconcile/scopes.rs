@@ -7,7 +7,6 @@ use super::registry::Unread;
 use super::{Drift, DriftClass, DriftSide, JudgeInput, ObservedIdentity, ObservedRegistration, Verdict};
 use crate::{
     Assign, EvidenceSource, Hub, Mapping, Origin, Precondition, RegistrationId, RepairRule, Status, Topology,
-    levels,
 };
 
 /// The facts that [`judge_other_scope`] needs besides the other scope's registration.
@@ -60,11 +59,9 @@ impl Rival<'_> {
             });
         }
         // An enabled identity at the new hub would end a revocation, so a disabled device is only listed as drift. So
-        // is one whose hub the scope does not link, or whose scope the cluster's feature level cannot change yet.
+        // is one whose hub the scope does not link.
         let is_revoked = mapping.status == Status::Disabled;
-        let can_store = is_linked
-            && !is_revoked
-            && (mapping.scope.is_none() || self.input.feature_level >= levels::SCOPE_CHANGES);
+        let can_store = is_linked && !is_revoked;
         // The running sweep has added the device from the scope that it listed first, so the newer record wins without
         // a read. An offline hub must still show the identity, because DPS keeps naming a lost hub.
         if self.other.is_new && can_store && !self.topology.is_offline(self.hub) {

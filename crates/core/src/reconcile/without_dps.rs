@@ -50,11 +50,7 @@ pub fn locate(presences: &BTreeMap<HubNo, Presence>) -> Option<HubNo> {
 /// Returns the one hub to which a mapping follows its device by itself, with the event that records the move.
 ///
 /// Two tenants can share an ID, so an operator decides any other change.
-pub fn expected_move(
-    migrations: &Migrations,
-    mapping: &Mapping,
-    feature_level: u32,
-) -> Option<(HubNo, MemberEvent)> {
+pub fn expected_move(migrations: &Migrations, mapping: &Mapping) -> Option<(HubNo, MemberEvent)> {
     let member = mapping.member?;
     // A revoked device can have an enabled copy at the target. Following it there would end the revocation.
     if mapping.status == Status::Disabled {
@@ -62,7 +58,7 @@ pub fn expected_move(
     }
     let is_handover = migrations.get(member.migration)?.spec.mode == Mode::Handover;
     let is_at_target = mapping.hub == Some(member.target);
-    match migrations.move_kind(mapping, feature_level)? {
+    match migrations.move_kind(mapping)? {
         // The operator reconfigures these devices, and can do so before their wave starts. A cut-over switches their
         // mappings by itself, so only a handover follows them.
         MoveKind::Handover | MoveKind::Staged if is_handover && !is_at_target => {

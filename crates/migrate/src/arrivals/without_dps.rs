@@ -14,7 +14,7 @@ use berth_core::reconcile::{DriftSide, VerifyTrigger, expected_move};
 use berth_core::risk::{Affected, Risk, RiskKind};
 use berth_core::{Backoff, ChunkNo, DeviceId, HubNo, Mapping, MigrationNo};
 use berth_edge::tasks::{Task, Tasks};
-use berth_reconcile::{DriftAspect, Finding, Leader, Term, feature_level, has_dps};
+use berth_reconcile::{DriftAspect, Finding, Leader, Term, has_dps};
 use berth_store::machine::Snapshot;
 use tokio::task::AbortHandle;
 
@@ -183,7 +183,7 @@ impl Watcher {
             if mapping.member.is_some_and(|member| member.migration != self.no) {
                 continue;
             }
-            let expected = expected_move(snapshot.migrations(), &mapping, feature_level(&snapshot));
+            let expected = expected_move(snapshot.migrations(), &mapping);
             let other_hub = match expected {
                 Some((hub, _)) => hub,
                 None if mapping.hub == Some(chunk.source)

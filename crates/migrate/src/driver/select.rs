@@ -3,8 +3,7 @@
 use std::sync::Arc;
 
 use berth_core::migration::{MemberSource, MigrationSpec, Phase, Population, Selector};
-use berth_core::{DeviceId, MigrationAction, MigrationNo, Rejection, counted, levels};
-use berth_reconcile::feature_level;
+use berth_core::{DeviceId, MigrationAction, MigrationNo, Rejection, counted};
 use berth_store::machine::{RowDamage, Snapshot};
 
 use super::{Driver, StepOutcome};
@@ -27,8 +26,6 @@ struct SelectionExceptions {
     skipped: u64,
     /// Devices that an evacuation takes from other migrations.
     taken: u64,
-    /// Retired devices are omitted below feature level 9.
-    retired: u64,
     /// Devices that changed after the scan, or had already left this migration.
     refused: u64,
 }
@@ -70,7 +67,6 @@ impl Driver {
         scan.page += pages;
         scan.exceptions.skipped += exceptions.skipped;
         scan.exceptions.taken += exceptions.taken;
-        scan.exceptions.retired += exceptions.retired;
         let is_last = scan.page >= end;
         let mut result = Ok(());
         for (device, source) in devices {
@@ -122,12 +118,6 @@ impl Driver {
         };
         if exceptions.taken > 0 {
             details.push_str(&format!("; {} of them were taken from other migrations", exceptions.taken));
-        }
-        if exceptions.retired > 0 {
-            details.push_str(&format!(
-                "; it omits {} without an identity",
-                counted(exceptions.retired, "device")
-            ));
         }
         if exceptions.refused > 0 {
             details.push_str(&format!(
@@ -183,9 +173,7 @@ fn scan_pages(
             };
             if selector.matches(snapshot.topology(), &device, &mapping, labels) {
                 let member = mapping.member;
-                if mapping.is_retired() && feature_level(snapshot) < levels::RETIRED_MEMBERS {
-                    exceptions.retired += 1;
-                } else if member.is_some_and(|member| !snapshot.migrations().can_take_over(&member, no)) {
+                if member.is_some_and(|member| !snapshot.migrations().can_take_over(&member, no)) {
                     exceptions.skipped += 1;
                 } else {
                     exceptions.taken += u64::from(member.is_some());

@@ -9,10 +9,10 @@ use berth_core::member_check::{KnownHub, KnownHubs, MoveDirection};
 use berth_core::migration::{Migration, Phase, UNREADABLE_HUBS_MAX};
 use berth_core::risk::{Risk, RiskKind};
 use berth_core::{
-    Command, Hub, HubName, HubNo, MigrationAction, MigrationNo, MigrationStep, PlaceState, Topology, levels,
+    Command, Hub, HubName, HubNo, MigrationAction, MigrationNo, MigrationStep, PlaceState, Topology,
 };
 use berth_io::shell;
-use berth_reconcile::{Leader, feature_level};
+use berth_reconcile::Leader;
 use futures_util::{StreamExt, stream};
 
 const ROLLBACK_CHECK_INTERVAL: Duration = Duration::from_millis(500);
@@ -33,7 +33,7 @@ pub async fn probe_hubs(leader: &Leader, no: MigrationNo) -> KnownHubs {
             .filter(|hub| snapshot.migrations().is_declared_lost(topology, hub, Some(migration)));
         numbers.extend(lost.map(|hub| hub.no));
     }
-    let is_starting = migration.head.unreadable_hubs.is_none() && feature_level(&snapshot) >= levels::MEMOS;
+    let is_starting = migration.head.unreadable_hubs.is_none();
     // The first record stays. A dead hub that it omits would count as readable, and its sleeping devices as gone.
     if is_starting && migration.has_switched_back() {
         numbers.extend(migration.hub_pairs().flat_map(<[HubNo; 2]>::from));
@@ -65,10 +65,7 @@ pub async fn probe_rollbacks(leader: &Leader) {
         let now_ms = leader.term.clock.now_ms();
         for migration in snapshot.migrations().iter() {
             let is_unrecorded = migration.has_switched_back() && migration.head.unreadable_hubs.is_none();
-            if is_unrecorded
-                && migration.is_recent(now_ms, ROLLBACK_PROBED_FOR_MS)
-                && feature_level(&snapshot) >= levels::MEMOS
-            {
+            if is_unrecorded && migration.is_recent(now_ms, ROLLBACK_PROBED_FOR_MS) {
                 probe_hubs(leader, migration.head.no).await;
             }
         }

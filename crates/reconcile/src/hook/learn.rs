@@ -10,7 +10,6 @@ use berth_store::machine::Snapshot;
 use super::allocate::Allocator;
 use crate::azure::gate::Priority;
 use crate::ids::holder;
-use crate::ids::scan::ScanFreshness;
 use crate::term::drift::list::DriftAspect;
 use crate::term::repeats::Arrival;
 
@@ -63,14 +62,6 @@ impl Allocator {
         }
         // The device gets its hub even if the write fails.
         let _ = leader.ids.store_ids(scope, vec![(device.clone(), id.clone())]).await;
-        if is_new && is_served {
-            // At feature level 1, the ID is free only after its holder's real ID is stored.
-            let _ = leader
-                .term
-                .clock
-                .timeout_at(deadline, leader.ids.find_registration(scope, device, ScanFreshness::Recent))
-                .await;
-        }
         true
     }
 

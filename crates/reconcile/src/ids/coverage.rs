@@ -5,7 +5,6 @@ use berth_store::machine::Snapshot;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use crate::node::directory::feature_level;
 use crate::outcome::QueryError;
 
 /// The size of a pass, and the state of the directory when it began.
@@ -14,13 +13,12 @@ pub struct ScanCoverage {
     pub(crate) pages: u64,
     revision: Revision,
     pub devices: u64,
-    pub feature_level: u32,
 }
 
 impl ScanCoverage {
     pub(crate) fn new(snapshot: &Snapshot, scope: ScopeNo) -> Self {
         let (revision, devices) = (snapshot.revision(), snapshot.scope_devices(scope));
-        Self { pages: 0, revision, devices, feature_level: feature_level(snapshot) }
+        Self { pages: 0, revision, devices }
     }
 
     /// Returns false if the device was imported later. A device's first epoch is the revision that created it.

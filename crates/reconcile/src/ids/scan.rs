@@ -121,7 +121,7 @@ impl RegistrationIds {
             let is_fresh = now_ms.abs_diff(ended_ms) < last.pages * page_ms
                 || freshness == ScanFreshness::ThisTerm
                 || freshness == ScanFreshness::SameSize && last.devices == now.devices;
-            is_fresh && last.includes(mapping) && last.feature_level == now.feature_level
+            is_fresh && last.includes(mapping)
         };
         let backs_off =
             |(error, ended_ms): &(QueryError, u64)| now_ms.abs_diff(*ended_ms) < millis(error.retry_after);

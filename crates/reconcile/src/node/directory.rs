@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 
 use berth_core::member_check::{Hindrance, MoveState};
-use berth_core::migration::MoveKind;
 use berth_core::reconcile::DriftSide;
 use berth_core::{DeviceId, Epoch, HubNo, Mapping, RegistrationId, Scope, Status};
 use berth_store::machine::Snapshot;
@@ -46,14 +45,6 @@ pub fn dps_address<'a>(
 pub fn served_scope<'a>(snapshot: &'a Snapshot, mapping: &Mapping) -> Result<&'a Scope, &'static str> {
     let scope = mapping.scope.and_then(|no| snapshot.topology().scope(no));
     scope.filter(|scope| scope.has_dps()).ok_or("the device is in no scope with a DPS host")
-}
-
-pub fn feature_level(snapshot: &Snapshot) -> u32 {
-    snapshot.cluster().map_or(0, |cluster| cluster.feature_level)
-}
-
-pub fn move_kind(snapshot: &Snapshot, mapping: &Mapping) -> Option<MoveKind> {
-    snapshot.migrations().move_kind(mapping, feature_level(snapshot))
 }
 
 /// Returns the directory's side of a drift entry.

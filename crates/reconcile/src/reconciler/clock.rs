@@ -4,7 +4,6 @@
 
 use std::time::Duration;
 
-use berth_core::levels;
 use berth_core::reconcile::CLOCK_SKEW_MARGIN_MS;
 use berth_store::payload::Payload;
 use futures_util::future::{BoxFuture, join_all};
@@ -48,8 +47,7 @@ impl Reconciler {
     fn log_clock_lead_ms(&self) -> Option<u64> {
         let (snapshot, now_ms) = (self.directory.newest(), self.clock.now_ms());
         let ahead_ms = snapshot.meta().log_time.0.saturating_sub(now_ms);
-        let may_reset = snapshot.cluster()?.feature_level >= levels::CLOCK_RESET && now_ms >= EARLIEST_MS;
-        (may_reset && ahead_ms > CLOCK_SKEW_MARGIN_MS).then_some(ahead_ms)
+        (now_ms >= EARLIEST_MS && ahead_ms > CLOCK_SKEW_MARGIN_MS).then_some(ahead_ms)
     }
 
     /// Keeps a leader with a slow clock from backdating mappings, which would let stale DPS records override them.

@@ -52,7 +52,7 @@ impl Reconciler {
         (sweep.state == SweepState::Completed && sweep.unverified == 0).then_some("a sweep completed")
     }
 
-    /// Ends the hold on all nodes. Call it only during a hold, which implies feature level 3.
+    /// Ends the hold on all nodes. Call it only during a hold.
     pub fn release_hold<'a>(
         &'a self,
         actor: &'a str,

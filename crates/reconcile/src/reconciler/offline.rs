@@ -17,7 +17,7 @@ use berth_store::machine::Snapshot;
 use super::Reconciler;
 use crate::azure::gate::Priority;
 use crate::leader::Leader;
-use crate::node::directory::{feature_level, served_scope};
+use crate::node::directory::served_scope;
 use crate::outcome::{Finding, QueryResult};
 use crate::term::epoch_cache::EpochCache;
 use crate::term::repeats::backlog::MoveSign;
@@ -145,7 +145,7 @@ impl Reconciler {
 /// A migration polls DPS for its own members. Without DPS, only a member's mapping follows its device.
 fn needs_check(snapshot: &Snapshot, mapping: &Mapping) -> bool {
     if served_scope(snapshot, mapping).is_err() {
-        return expected_move(snapshot.migrations(), mapping, feature_level(snapshot)).is_some();
+        return expected_move(snapshot.migrations(), mapping).is_some();
     }
     MoveState::pending(snapshot.migrations(), mapping).is_none()
 }

@@ -3,13 +3,11 @@
 use berth_core::reconcile::{ObservedRegistration, OtherScope, Verdict, judge, judge_other_scope};
 use berth_core::{
     Assign, Evidence, EvidenceSource, Mapping, Precondition, Provenance, RegistrationId, Scope, Timestamp,
-    levels,
 };
 use berth_store::machine::Snapshot;
 
 use super::compare::Suspect;
 use super::run::{SweepError, SweepRun};
-use crate::node::directory::feature_level;
 
 /// An assignment, and the suspect to verify if the directory rejects it.
 pub(super) type Addition = (Assign, Suspect);
@@ -39,13 +37,11 @@ impl SweepRun {
     }
 
     /// Like an export, the listings can miss a recent move. Any DPS record overrides an import.
-    pub(super) fn as_import(&self, snapshot: &Snapshot, mut assign: Assign) -> Assign {
+    pub(super) fn as_import(&self, mut assign: Assign) -> Assign {
         assign.evidence = EvidenceSource::Import;
-        if feature_level(snapshot) >= levels::OBSERVED_HUBS {
-            // A provenance exempts the device from its hub's state and limits, like one that DPS has confirmed.
-            let evidence = Evidence { source: assign.evidence, at: Timestamp(self.term.clock.now_ms()) };
-            assign.provenance = Some(Provenance { origin: assign.origin, evidence, had_scope: true });
-        }
+        // A provenance exempts the device from its hub's state and limits, like one that DPS has confirmed.
+        let evidence = Evidence { source: assign.evidence, at: Timestamp(self.term.clock.now_ms()) };
+        assign.provenance = Some(Provenance { origin: assign.origin, evidence, had_scope: true });
         assign
     }
 

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use berth_core::reconcile::Drift;
-use berth_core::{DeviceId, HubName, Revision, ScopeNo, levels};
+use berth_core::{DeviceId, HubName, Revision, ScopeNo};
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use parking_lot::Mutex;
@@ -21,7 +21,7 @@ use super::unknown::UnknownEnrollments;
 use crate::enrollments::Enrollments;
 use crate::ids::RegistrationIds;
 use crate::leader::Leader;
-use crate::node::directory::{STEP_DEVICES, feature_level};
+use crate::node::directory::STEP_DEVICES;
 use crate::term::Term;
 use crate::term::sweep_results::{Gaps, SweepTarget};
 use crate::verify::Verifier;
@@ -111,10 +111,8 @@ pub(crate) async fn run_sweep(
     };
     // Put the first estimate into the report.
     run.update_forecast(|_| ());
-    let has_restored_members = is_requested
-        && snapshot.meta().azure_hold.is_some()
-        && feature_level(&snapshot) >= levels::EARLY_MOVES
-        && snapshot.migrations().open().next().is_some();
+    let has_restored_members =
+        is_requested && snapshot.meta().azure_hold.is_some() && snapshot.migrations().open().next().is_some();
     let restored = if has_restored_members { plan.clone() } else { Vec::new() };
     let targets = Vec::from_iter(plan.iter().map(|plan| plan.target));
     let lists_all = plan == plan_sweep(&leader.term.quotas, &snapshot, &SweepOptions::default());

@@ -10,7 +10,7 @@ use berth_core::migration::{Member, Migration, Phase, Population};
 use berth_core::reconcile::{Drift, DriftClass, DriftSide};
 use berth_core::{
     Assign, Backoff, DeviceId, EvidenceSource, Hub, HubName, Mapping, Origin, Precondition, RegistrationId,
-    Scope, ScopeNo, Status, Topology, levels,
+    Scope, ScopeNo, Status, Topology,
 };
 use berth_store::machine::Snapshot;
 
@@ -21,7 +21,7 @@ use super::run::{Occasion, SweepError, SweepRun, damaged, run_early_sweep};
 use crate::azure::gate::Priority;
 use crate::azure::listing::EnrollmentRow;
 use crate::leader::Leader;
-use crate::node::directory::{directory_side, feature_level};
+use crate::node::directory::directory_side;
 use crate::term::Term;
 use crate::term::drift::list::DriftAspect;
 use crate::term::sweep_results::SweepTarget;
@@ -233,10 +233,8 @@ impl SweepRun {
             origin: Origin::Adopted,
             evidence: EvidenceSource::Dps,
         };
-        let snapshot = self.term.directory.newest();
         // With the evidence of DPS, a boxed device counts as retired, so no move waits for it.
-        let is_boxed = status == Status::Unassigned && feature_level(&snapshot) >= levels::RETIRED_MEMBERS;
-        let assign = if is_boxed { assign } else { self.as_import(&snapshot, assign) };
+        let assign = if status == Status::Unassigned { assign } else { self.as_import(assign) };
         (assign, Suspect::Unmapped(device.clone(), id.clone(), scope.no))
     }
 }

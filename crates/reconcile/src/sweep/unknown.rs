@@ -245,7 +245,7 @@ impl SweepRun {
         let state =
             ObservedRegistration::Assigned { hub: hub.name.clone(), device: device.clone(), updated: None };
         let assign = self.judge_new_row(snapshot, scope, enrollment.registration.as_ref()?, &state)?;
-        Some(self.as_import(snapshot, assign))
+        Some(self.as_import(assign))
     }
 
     fn has_listed_scopes_of(&self, topology: &Topology, hub: HubNo) -> bool {

@@ -6,7 +6,6 @@ use berth_store::machine::Snapshot;
 
 use super::Term;
 use crate::azure::listing::RegistrationRow;
-use crate::node::directory::feature_level;
 
 /// The second attempt omits the devices that the first one has rejected.
 const ATTEMPTS_MAX: usize = 2;
@@ -34,7 +33,6 @@ impl Term {
             trigger: VerifyTrigger::Background,
             absent_ms: 0,
             now: Timestamp(self.clock.now_ms()),
-            feature_level: feature_level(snapshot),
         })
     }
 

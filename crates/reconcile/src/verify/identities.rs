@@ -11,7 +11,7 @@ use super::hub_search::unread_hub;
 use super::priority::priority_of;
 use crate::azure::gate::Priority;
 use crate::ids::DeviceQuery;
-use crate::node::directory::{feature_level, is_awaited_at, may_be_at_offline_source, move_kind};
+use crate::node::directory::{is_awaited_at, may_be_at_offline_source};
 use crate::outcome::{Proof, QueryError, QueryResult};
 use crate::term::drift::list::{DriftAspect, DriftEntry};
 
@@ -55,7 +55,7 @@ impl Verifier {
             move_kind: if is_late {
                 Some(MoveKind::Late)
             } else {
-                move_kind(&query.snapshot, &query.mapping)
+                query.snapshot.migrations().move_kind(&query.mapping)
             },
             registration,
             identities: &Identities::new(),
@@ -66,7 +66,6 @@ impl Verifier {
                 registration.updated(),
             ),
             now: Timestamp(self.term.clock.now_ms()),
-            feature_level: feature_level(&query.snapshot),
         };
         let (verdict, proof) = self.judge_with_hubs(topology, case, identities).await?;
         if let Some(verdict) =

@@ -19,7 +19,6 @@ use super::device::{VERIFY_WAIT_MAX, drift_class};
 use super::priority::priority_of;
 use crate::azure::gate::Priority;
 use crate::node::budget::millis;
-use crate::node::directory::feature_level;
 use crate::outcome::{Finding, QueryError, QueryResult, Verification};
 use crate::term::cache::NO_EPOCH;
 use crate::term::drift::list::DriftAspect;
@@ -196,7 +195,6 @@ impl Verifier {
             trigger: search.trigger,
             absent_ms: 0,
             now: Timestamp(self.term.clock.now_ms()),
-            feature_level: feature_level(&search.snapshot),
         };
         let (verdict, _) =
             self.judge_with_hubs(search.snapshot.topology(), case, &mut Identities::new()).await?;

@@ -12,7 +12,7 @@ use super::Verifier;
 use super::device::{VERIFY_WAIT_MAX, drift_class};
 use crate::azure::api::RegistrationRecord;
 use crate::azure::gate::Priority;
-use crate::node::directory::{directory_side, dps_address, feature_level};
+use crate::node::directory::{directory_side, dps_address};
 use crate::outcome::{FailureCause, Finding, QueryError, QueryResult, Verification};
 use crate::term::drift::list::DriftAspect;
 
@@ -79,7 +79,6 @@ impl Verifier {
             trigger: VerifyTrigger::Background,
             absent_ms: 0,
             now: Timestamp(self.term.clock.now_ms()),
-            feature_level: feature_level(&snapshot),
         };
         let mut other = OtherScope { id, own: &own, is_new, is_connected: false };
         // The device's own scope has no record, and the other record may be older than the mapping, as a test leaves it.

@@ -14,7 +14,7 @@ use super::absence::{Check, membership};
 use super::hub_search::Presences;
 use super::priority::priority_of;
 use crate::azure::gate::Priority;
-use crate::node::directory::{directory_side, feature_level};
+use crate::node::directory::directory_side;
 use crate::outcome::{FailureCause, Finding, Proof, QueryError, QueryResult, Verification};
 use crate::term::drift::list::{DriftAspect, is_second_identity};
 
@@ -65,7 +65,7 @@ impl Verifier {
             self.term.azure.presence(hub, device, priority).await
         };
         check.hub_read_ms = self.term.clock.now_ms();
-        let expected = expected_move(snapshot.migrations(), mapping, feature_level(&snapshot));
+        let expected = expected_move(snapshot.migrations(), mapping);
         let presence = mapped_hub_presence(at_hub.clone(), expected.is_some(), topology.is_offline(hub))?;
         let mut presences = Presences::from([(hub.no, presence)]);
 
@@ -254,7 +254,7 @@ fn awaiting_hub<'a>(snapshot: &'a Snapshot, mapping: &Mapping) -> Option<&'a Hub
     if !snapshot.migrations().is_released(mapping) {
         return None;
     }
-    let (no, _) = expected_move(snapshot.migrations(), mapping, feature_level(snapshot))?;
+    let (no, _) = expected_move(snapshot.migrations(), mapping)?;
     snapshot.topology().hub(no)
 }
 

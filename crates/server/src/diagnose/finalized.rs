@@ -7,12 +7,12 @@ use std::sync::Arc;
 
 use berth_consensus::directory::data_loss;
 use berth_core::migration::{MemberOutcome, Migration, Mode, Phase};
-use berth_core::{ChunkNo, MigrationNo, levels};
+use berth_core::{ChunkNo, MigrationNo};
 use berth_edge::scan_pool;
 use berth_proto::convert::migration_message;
 use berth_proto::error::ApiError;
 use berth_proto::v1;
-use berth_reconcile::{feature_level, has_dps};
+use berth_reconcile::has_dps;
 use berth_store::machine::{RowDamage, Snapshot};
 use parking_lot::Mutex;
 
@@ -37,7 +37,7 @@ impl Api {
         migration: &Migration,
     ) -> Result<v1::Migration, ApiError> {
         let (head, mut message) = (&migration.head, migration_message(snapshot.topology(), migration));
-        if migration.is_paused_by_traffic() && feature_level(snapshot) >= levels::ABANDONED_TRAFFIC {
+        if migration.is_paused_by_traffic() {
             use v1::MigrationVerb::{Complete, Resume, RollBack};
             message.next_steps = vec![Resume.into(), Complete.into(), RollBack.into()];
         }

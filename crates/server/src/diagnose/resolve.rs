@@ -5,12 +5,12 @@ mod unproven;
 use berth_consensus::directory::FreshSnapshot;
 use berth_consensus::raft::Role;
 use berth_core::reconcile::{Drift, DriftClass, adopt, adopt_orphan};
-use berth_core::{Command, DeviceId, Outcome, RegistrationId, Scope, levels};
+use berth_core::{Command, DeviceId, Outcome, RegistrationId, Scope};
 use berth_edge::audit;
 use berth_proto::convert::{Consistency, parse_enum, status_message, warning_message};
 use berth_proto::error::ApiError;
 use berth_proto::v1::{self, DriftEnd, DriftResolution};
-use berth_reconcile::{DriftAspect, Enforcement, Finding, Proof, QueryError, feature_level, has_dps};
+use berth_reconcile::{DriftAspect, Enforcement, Finding, Proof, QueryError, has_dps};
 
 use crate::rpc::common::{WriteContext, unexpected_outcome};
 use crate::rpc::names::find_mapping;
@@ -78,12 +78,6 @@ impl Api {
         let (aspect, entry) = drifts.into_iter().next().ok_or_else(|| self.no_drift(device))?;
         let address =
             entry.scope.and_then(|no| fresh.snapshot.topology().scope(no)).zip(entry.registration.clone());
-        if address.is_some() && feature_level(&fresh.snapshot) < levels::SCOPE_CHANGES {
-            return Err(unresolved(
-                device,
-                "a change of its registration needs feature level 8; retry ten minutes after the last node is upgraded",
-            ));
-        }
         if let Some((scope, id)) = &address
             && entry.drift.class == DriftClass::Duplicate
         {

@@ -38,9 +38,6 @@ pub(super) async fn read(
     request: v1::WatchRequest,
     add: &mut (dyn FnMut(v1::WatchResponse) + Send),
 ) -> Result<v1::HistoryPoint, Markup> {
-    if visit.overview.status.history.is_none() {
-        return Err(html! { "The history starts once all nodes run at feature level 5." });
-    }
     if visit.is_cut_off() {
         return Err(html! { "The history is unavailable without a quorum." });
     }

@@ -482,7 +482,6 @@ fn report_does_not_undo_immediate_rollback() {
         identities: &Identities::new(),
         trigger: VerifyTrigger::Report,
         now: bed.now,
-        feature_level: berth_core::FEATURE_LEVEL,
     };
     let verdict = judge(topology, &case);
     assert!(matches!(&verdict, Verdict::Drift(drift) if drift.class == DriftClass::Pending), "{verdict:?}");

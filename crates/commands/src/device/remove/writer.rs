@@ -83,7 +83,7 @@ impl<'a> Writer<'a> {
                     }
                 }
             }
-            // A cluster below feature level 5 refuses each batch as a whole.
+            // A refusal that names no usable item would repeat for ever. Single removals find its cause.
             if batch.len() == before {
                 singles.append(&mut batch);
             }

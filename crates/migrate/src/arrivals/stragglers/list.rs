@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use berth_core::migration::{MemberOutcome, Migration};
 use berth_core::reconcile::DriftClass;
-use berth_core::{ChunkNo, DeviceId, HubNo, Mapping, MigrationNo, Status, levels};
-use berth_reconcile::{DRIFTS_MAX, DriftAspect, Term, feature_level, has_dps};
+use berth_core::{ChunkNo, DeviceId, HubNo, Mapping, MigrationNo, Status};
+use berth_reconcile::{DRIFTS_MAX, DriftAspect, Term, has_dps};
 use berth_store::machine::{RowDamage, Snapshot};
 
 /// Time after a migration's end during which all its former members are checked. Later, only its stragglers are.
@@ -108,12 +108,7 @@ fn need_of(
     };
     let mapping = snapshot.device(device)?;
     let need = match &mapping {
-        // An older cluster cannot record a confirmation.
-        _ if migration.is_unreachable_outcome(outcome)
-            && feature_level(snapshot) >= levels::FOUND_STRAGGLERS =>
-        {
-            Need::Confirmation
-        }
+        _ if migration.is_unreachable_outcome(outcome) => Need::Confirmation,
         Some(mapping) if !has_dps(snapshot, device, mapping) => return Ok(None),
         Some(mapping) if migration.awaits_straggler(outcome, mapping) => Need::Arrival,
         _ if is_recent && outcome != MemberOutcome::StragglerFound => Need::OneCheck,

@@ -66,9 +66,8 @@ pub struct ModelDirectory {
 
 impl ModelDirectory {
     /// With two waves, each device has its own.
-    pub fn new(kind: MigrationKind, waves: u16, feature_level: u32) -> Self {
+    pub fn new(kind: MigrationKind, waves: u16) -> Self {
         let mut cluster = Self { model: Model::default(), now: Timestamp(1_700_000_000_000) };
-        cluster.model.feature_level = feature_level;
         let hubs: [HubName; 3] = HUBS.map(|name| name.parse().unwrap());
         let mut patches = vec![ObjectPatch::Stamp(StampPatch::new("s".parse().unwrap()))];
         patches.extend(
@@ -144,7 +143,7 @@ impl ModelDirectory {
     pub fn restore(&mut self, backup: Model) {
         let revision = Revision(self.model.revision.0 + 1_000);
         self.model = backup;
-        (self.model.revision, self.model.feature_level) = (revision, berth_core::FEATURE_LEVEL);
+        self.model.revision = revision;
         for index in 0..DEVICES {
             let restored = self.mapping(index).map(|mapping| Mapping { epoch: Epoch(revision.0), ..mapping });
             self.model.devices.extend(restored.map(|mapping| (device_id(index), mapping)));
@@ -200,7 +199,7 @@ impl ModelDirectory {
         trigger: VerifyTrigger,
     ) -> Verdict {
         let mapping = self.mapping(index);
-        let move_kind = |mapping| self.model.migrations.move_kind(mapping, self.model.feature_level);
+        let move_kind = |mapping| self.model.migrations.move_kind(mapping);
         // The fleet model covers the registries. Here, only the hub that DPS names can be read.
         let assigned = registration.assigned_hub(&self.model.topology, &device_id(index));
         let identity = |no| match assigned == Some(no) && trigger != VerifyTrigger::Poll {
@@ -218,7 +217,6 @@ impl ModelDirectory {
             identities: &identities,
             trigger,
             now: self.now,
-            feature_level: self.model.feature_level,
         };
         judge(&self.model.topology, &case)
     }

@@ -128,18 +128,13 @@ impl MemberModel {
     pub fn assert_nothing_is_left(&self) {
         for (index, device) in self.devices.iter().enumerate() {
             assert!(!device.identities.has_marker(), "d{index}: left disabled: {:?}", device.identities);
-            let is_confirmed = self.cluster.model.feature_level >= 6
-                && self.judge(index, VerifyTrigger::Background) == Verdict::Confirmed;
+            let is_confirmed = self.judge(index, VerifyTrigger::Background) == Verdict::Confirmed;
             assert!(!is_confirmed || !self.is_counted(index), "d{index}: confirmed, but still counted");
         }
     }
 
     /// After a migration, each enrollment names the directory's hub, or the device is listed as drift.
     pub fn assert_one_rule(&self) {
-        // At level 1, a report can undo an immediate rollback after its end.
-        if self.cluster.model.feature_level < 2 {
-            return;
-        }
         for (index, device) in self.devices.iter().enumerate() {
             let outcome = self.cluster.outcome(index);
             let next_hub = match device.kind {

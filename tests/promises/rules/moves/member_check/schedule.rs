@@ -53,7 +53,6 @@ impl MemberModel {
         let mut random = Random(seed);
         let kind =
             [CutOver, CutOver, Evacuation, Evacuation].get(random.below(8)).copied().unwrap_or(Handover);
-        let level = [1, 2, 5, 6, 6, 6, 6, 6][random.below(8)].max(if kind == Evacuation { 5 } else { 1 });
         let waves = [1, 2][random.below(2)];
         let devices = std::array::from_fn(|index| {
             let special = [GroupWithHook, GroupWithHook, GroupWithoutHook, KeepsHub, ThirdHub, RefusesWrites];
@@ -63,10 +62,10 @@ impl MemberModel {
             Device::new(index, kind, firmware.unwrap_or(Firmware::HandlesNudges), identities)
         });
         Self {
-            trace: vec![format!("{kind:?} in {waves} waves at level {level} of {devices:?}")],
+            trace: vec![format!("{kind:?} in {waves} waves of {devices:?}")],
             random,
             kind,
-            cluster: ModelDirectory::new(kind, waves, level),
+            cluster: ModelDirectory::new(kind, waves),
             devices,
             leader: Default::default(),
             backup: None,
@@ -223,7 +222,6 @@ impl MemberModel {
         let (at_once, follows) = [(true, false), (false, false), (false, true)][self.random.below(3)];
         let nudge = (self.random.below(4) == 0).then_some(Nudge::Disconnect(10));
         self.command(MigrationAction::Return(Rollback { at_once, follows, nudge }));
-        // Below feature level 6, only this form is accepted.
         self.command(MigrationAction::RollBack { at_once });
         self.command(MigrationAction::Cancel);
     }
@@ -276,7 +274,7 @@ impl MemberModel {
         self.devices[index].was_reassigned |=
             before.as_ref().map(|before| before.hub) != self.cluster.mapping(index).map(|after| after.hub);
         if let Some((before, after)) = before.zip(self.cluster.mapping(index)) {
-            let must_stay = before.hub == after.hub && self.cluster.model.feature_level >= 5;
+            let must_stay = before.hub == after.hub;
             assert!(
                 !must_stay || before.member.is_some() == after.member.is_some(),
                 "d{index}: left its migration, but not its hub"
