@@ -1,12 +1,14 @@
-//! A rolling upgrade from an earlier release, under load. `.ci/upgrade` runs this test.
+//! Rolling upgrades from the last release. `.ci/upgrade` runs these tests.
 
+use std::path::Path;
 use std::time::Duration;
 
-use berth_core::FEATURE_LEVEL;
+use berth_core::{FEATURE_LEVEL, LEVEL_FLOOR};
 use berth_tests::load::Load;
-use berth_tests::process::{Cli, Cluster, ClusterOptions, eventually};
+use berth_tests::process::{Cli, Cluster, ClusterOptions, Health, copy_dir, eventually};
 
 use crate::apps::routing::{URL, apply_command, routing_field};
+use crate::cluster::membership::cluster_command;
 use crate::common::{binary, seed};
 use crate::durability::crash::finish_and_verify;
 use crate::moves::groups::GroupMove;
@@ -18,11 +20,10 @@ const LEVEL_TIMEOUT: Duration = Duration::from_secs(1_800);
 #[ignore = "needs an old binary and ten minutes"]
 async fn rolling_upgrade_under_load_loses_nothing() {
     let seed = seed();
-    let old_binary = std::env::var("BERTH_OLD_BINARY").expect("BERTH_OLD_BINARY names an earlier release");
+    let old_binary = old_binary();
     let mut cluster = Cluster::start(&old_binary, 3, ClusterOptions::default());
     cluster.wait_all_ready().await;
     let old_cli = cluster.cli(0);
-    let old_level = cluster.status(0).await.unwrap().feature_level;
     open_migration(&cluster, &old_cli).await;
     let load = Load::start_with_cut_overs(cluster.endpoints(), seed).await;
     wait_for_progress(&load).await;
@@ -37,17 +38,6 @@ async fn rolling_upgrade_under_load_loses_nothing() {
         for leader in [node, 2] {
             transfer_leadership(&cluster, &old_cli, leader).await;
             wait_for_progress(&load).await;
-            if old_level < 4 {
-                assert_routing_is_refused(&cluster);
-            }
-            if old_level < 5 {
-                assert_lost_source_is_refused(&cluster);
-            }
-            // Through a new node, an old leader refuses the unknown call.
-            if old_level < 6 {
-                cluster.cli(0).fail("migrate nudge 1 --disconnect 60s");
-                cluster.cli(0).fail("migrate rollback 1 --follow");
-            }
             assert_eq!(member_hubs(&old_cli), ["a.example", "b.example"]);
         }
         if node == 0 {
@@ -61,9 +51,7 @@ async fn rolling_upgrade_under_load_loses_nothing() {
     }
     finish_and_verify(&cluster, load, "rolling upgrade", seed).await;
 
-    assert!(old_level >= 5 || cluster.cli(0).fail("history m1").contains("feature level 5"));
-    assert!(old_level >= 6 || cluster.cli(0).fail("migrate nudge 1 --off").contains("feature level 6"));
-    let earlier = ["m1", "m2"].map(|id| if old_level < 5 { 0 } else { change_count(&cluster.cli(0), id) });
+    let earlier = ["m1", "m2"].map(|id| change_count(&cluster.cli(0), id));
 
     tokio::time::timeout(LEVEL_TIMEOUT, wait_for_level(&cluster))
         .await
@@ -91,8 +79,7 @@ async fn rolling_upgrade_under_load_loses_nothing() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs an old binary"]
 async fn rolling_upgrade_keeps_the_move_of_a_group() {
-    let old_binary = std::env::var("BERTH_OLD_BINARY").expect("BERTH_OLD_BINARY names an earlier release");
-    let mut test = GroupMove::start(old_binary).await;
+    let mut test = GroupMove::start(old_binary()).await;
     test.move_early().await;
     test.cluster.set_binary(binary());
     for node in 0..3 {
@@ -104,6 +91,64 @@ async fn rolling_upgrade_keeps_the_move_of_a_group() {
         test.cluster.assert_equal_digests().await;
     }
     test.roll_back().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs an old binary"]
+async fn rolling_upgrade_below_the_floor_ends_after_the_advised_transfer() {
+    let (seed, dir) = (seed(), tempfile::tempdir().unwrap());
+    let mut cluster = start_below_floor(dir.path()).await;
+    let (old_cli, devices) = (cluster.cli(0), cluster.cli(0).json("lookup meter-000005 meter-000009"));
+    let load = Load::start(cluster.endpoints()[..3].to_vec(), seed).await;
+    transfer_leadership(&cluster, &old_cli, 0).await;
+
+    cluster.set_binary(binary());
+    assert!(cluster.stop(1).success());
+    cluster.spawn(1);
+    let advice = "run `berth cluster transfer n2`";
+    let shown = eventually(|| async { cluster.cli(1).run("status").out.contains(advice).then_some(()) });
+    shown.await.expect("the status gives no advice");
+    let refusal = cluster.cli(1).fail("lookup meter-000005 --timeout 1s");
+    assert!(refusal.contains(advice), "{refusal}");
+    assert!(!cluster.is_healthy(1, Health::Read).await);
+
+    cluster.cli(1).ok("cluster transfer n2");
+    for node in [0, 2] {
+        cluster.wait_ready(1, Health::Read).await;
+        assert_eq!(cluster.status(1).await.unwrap().feature_level, LEVEL_FLOOR);
+        assert!(cluster.stop(node).success());
+        cluster.spawn(node);
+        cluster.wait_ready(node, Health::Read).await;
+    }
+    cluster.spawn(3);
+    cluster.wait_all_ready().await;
+    finish_and_verify(&cluster, load, "rolling upgrade below the floor", seed).await;
+    let upgraded = cluster.cli(3).json("lookup meter-000005 meter-000009");
+    for row in 0..2 {
+        assert_eq!(upgraded[row]["hub"], devices[row]["hub"]);
+    }
+}
+
+/// Starts three voters of the last release at feature level 1. A stopped learner keeps the level there.
+async fn start_below_floor(dir: &Path) -> Cluster {
+    copy_dir(&Path::new(env!("CARGO_MANIFEST_DIR")).join("formats/1/data"), dir);
+    std::fs::write(dir.join("MOVED"), "").unwrap();
+    let options = ClusterOptions { data_dirs: vec![dir.to_owned()], ..ClusterOptions::default() };
+    let mut cluster = Cluster::start(old_binary(), 1, options);
+    cluster.wait_all_ready().await;
+    for _ in 0..3 {
+        cluster.join();
+    }
+    cluster.wait_all_ready().await;
+    for voter in ["n2", "n3"] {
+        cluster_command(&cluster, &["promote", voter]).await;
+    }
+    cluster.kill(3);
+    cluster
+}
+
+fn old_binary() -> String {
+    std::env::var("BERTH_OLD_BINARY").expect("BERTH_OLD_BINARY names an earlier release")
 }
 
 fn change_count(cli: &Cli, id: &str) -> usize {
@@ -156,24 +201,6 @@ async fn transfer_leadership(cluster: &Cluster, cli: &Cli, node: usize) {
         (cluster.leader().await == node).then_some(())
     });
     transferred.await.expect("the leader did not change");
-}
-
-/// An old leader would ignore the option, so it must not reach one either.
-fn assert_lost_source_is_refused(cluster: &Cluster) {
-    for cli in (0..3).map(|node| cluster.cli(node)) {
-        let error = cli.fail("evacuate b.example --to a.example --source-lost --reason test");
-        assert!(error.contains("feature level 5"), "{error}");
-    }
-}
-
-fn assert_routing_is_refused(cluster: &Cluster) {
-    for cli in (0..3).map(|node| cluster.cli(node)) {
-        let error = cli.fail(&apply_command(cluster, &format!("units = 9\n{}", routing_field(URL))));
-        assert!(error.contains("routing endpoints need feature level 4"), "{error}");
-        assert!(cli.json("hub get a.example")["units"].is_null(), "a refused file was partly applied");
-        // An export writes this for a hub without endpoints.
-        cli.ok(&apply_command(cluster, "routing = {}"));
-    }
 }
 
 async fn wait_for_level(cluster: &Cluster) {
