@@ -102,7 +102,7 @@ fn responses_equal_the_command_line() {
     let spec =
         json!({ "spec": { "selector": { "hub": "a.example" }, "target": { "stamp": "b" }, "waves": ["1"] } });
     let planned = send(&bed, "POST /v1/migrations/plan", &[], &spec.to_string());
-    let output = bed.berth(&["migrate", "plan", "--hub", "a.example", "--to", "b", "--wave", "1", "--json"]);
+    let output = bed.berth(&["migrate", "plan", "--from", "a.example", "--to", "b", "--wave", "1", "--json"]);
     let printed: Value = serde_json::from_str(&output.out).unwrap();
     for field in ["members", "conflicts", "seats", "waves", "obstacles", "plan_token"] {
         assert_eq!(planned.body[field], printed[field], "{field}");

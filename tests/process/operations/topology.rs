@@ -54,7 +54,7 @@ async fn no_field_stores_or_echoes_a_key() {
             "route create a --stamp X",
             "route delete X",
             "route get X",
-            "migrate create --all --cut-over --to-stamp s --route X",
+            "migrate create --all --cut-over --to s --route X",
         ] {
             let output = cli.run(&command.replace('X', &secret));
             assert_ne!(output.code, Some(0), "{command}");

@@ -199,6 +199,7 @@ mod tests {
             cordon_source: true,
             ..Default::default()
         });
+        migration.source_cordoned = Some(true);
         assert_eq!(steps(&migration), ["berth migrate forget 17", "berth hub uncordon h1.example"]);
         migration.phase = Phase::Completed.into();
         assert!(steps(&migration).is_empty(), "forget is not suggested for a completed migration");

@@ -513,7 +513,8 @@ mod tests {
     /// Returns the line after a poll without progress, followed by `polls`.
     fn last_line(polls: &[v1::Migration]) -> String {
         let mut view = WatchView { bars: None, limit: Some("the limit".to_owned()), ..WatchView::new() };
-        let (start, first) = (Instant::now(), v1::Migration { members: None, ..polls[0].clone() });
+        let (start, first) =
+            (Instant::now(), v1::Migration { members: None, waves: Vec::new(), ..polls[0].clone() });
         let line = view.record(&first, start);
         polls
             .iter()
