@@ -330,7 +330,7 @@ impl Directory {
         if levels.active > 0 && !levels.is_below_floor() {
             return Ok(());
         }
-        let forming = || ApiError::NotServing { state: "the cluster is being formed".to_owned() };
+        let forming = || ApiError::NotServing { state: "the cluster is being formed or upgraded".to_owned() };
         Err(self.floor_error().unwrap_or_else(forming))
     }
 

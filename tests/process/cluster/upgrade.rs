@@ -4,6 +4,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use berth_core::{FEATURE_LEVEL, LEVEL_FLOOR};
+use berth_tests::final_check::expect_errors;
 use berth_tests::load::Load;
 use berth_tests::process::{Cli, Cluster, ClusterOptions, Health, copy_dir, eventually};
 
@@ -96,7 +97,9 @@ async fn rolling_upgrade_keeps_the_move_of_a_group() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs an old binary"]
 async fn rolling_upgrade_below_the_floor_ends_after_the_advised_transfer() {
-    let (seed, dir) = (seed(), tempfile::tempdir().unwrap());
+    let _expected = expect_errors(&["FEATURE_LEVEL_TOO_LOW"]);
+    let seed = seed();
+    let dir = tempfile::tempdir().unwrap();
     let mut cluster = start_below_floor(dir.path()).await;
     let (old_cli, devices) = (cluster.cli(0), cluster.cli(0).json("lookup meter-000005 meter-000009"));
     let load = Load::start(cluster.endpoints()[..3].to_vec(), seed).await;

@@ -4,11 +4,13 @@
 //! node opens its data would fork replicas whose logs end at different entries.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use berth_core::LEVEL_FLOOR;
 use berth_io::shell;
 use futures_util::future::join_all;
+use tokio::time::Instant;
 
 use super::machine::Raft;
 use super::membership::MembershipManager;
@@ -17,6 +19,8 @@ use super::node::RaftNode;
 use super::status::{MemberStatus, NodeStatus};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// A new cluster is at level 1 until its second entry. A shorter stay below the floor therefore raises no alarm.
+const GRACE_PERIOD: Duration = Duration::from_secs(5);
 
 /// Why a node does not serve below the floor, and how to go on.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -30,11 +34,14 @@ pub struct BelowFloor {
 ///
 /// The leader waits neither ten minutes nor for silent members, because it serves nothing meanwhile.
 pub(super) async fn raise(raft: Raft, links: Arc<PeerLinks>, membership: MembershipManager) {
+    let mut first_seen = None;
     while links.view().feature_levels().active < LEVEL_FLOOR {
         tokio::time::sleep(POLL_INTERVAL).await;
         if !links.view().feature_levels().is_below_floor() {
             continue;
         }
+        let waited = first_seen.get_or_insert_with(Instant::now).elapsed();
+        links.stays_below_floor.store(waited >= GRACE_PERIOD, Ordering::Relaxed);
         let status = NodeStatus::from_raft(*raft.node_id(), &raft);
         let levels = supported_levels(&links, &status).await;
         let outdated = levels.iter().find(|(_, level)| *level < LEVEL_FLOOR);
@@ -71,8 +78,9 @@ impl RaftNode {
     /// Explains why this node does not serve, if its cluster is below the floor.
     pub fn below_floor(&self) -> Option<BelowFloor> {
         let levels = self.links().view().feature_levels();
+        let stays = levels.is_below_floor() && self.links().stays_below_floor.load(Ordering::Relaxed);
         // A new member replays the log from level 1. Only a quorum's confirmation shows that the cluster is still there.
-        if !levels.is_below_floor() || self.fresh_as_of().is_none() {
+        if !stays || self.fresh_as_of().is_none() {
             return None;
         }
         let problem = format!(

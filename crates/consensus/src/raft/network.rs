@@ -84,6 +84,8 @@ pub struct PeerLinks {
     pub has_hung_sync: AtomicBool,
     /// True once a graceful stop has begun. `Hello` reports it.
     pub(super) is_stopping: AtomicBool,
+    /// True once the cluster has been below the level floor for longer than a new one is.
+    pub(super) stays_below_floor: AtomicBool,
     /// A responding member that keeps the cluster below the level floor.
     pub(super) outdated_member: Mutex<Option<String>>,
     pub(super) disk_space: SharedDiskSpace,
@@ -168,6 +170,7 @@ impl PeerLinks {
             has_blocked_clients: AtomicBool::new(false),
             has_hung_sync: AtomicBool::new(false),
             is_stopping: AtomicBool::new(false),
+            stays_below_floor: AtomicBool::new(false),
             outdated_member: Mutex::default(),
             disk_space: SharedDiskSpace::default(),
             stalled_members: Mutex::default(),
