@@ -9,6 +9,7 @@ use berth_core::counted;
 use berth_json::common::Header;
 use berth_json::format::{each, text};
 use berth_json::plan::CostChange;
+use berth_json::risk::Risk;
 use berth_ops::review::Review;
 use berth_proto::convert::duration_message;
 use clap::Args;
@@ -177,6 +178,7 @@ fn balance_json(header: Option<&v1::ResponseHeader>, plan: &v1::BalancePlan) -> 
         "deferred_devices": plan.deferred_devices,
         "missing_seats": plan.missing_seats,
         "problems": plan.problems,
+        "risks": each(&plan.risks, Risk::new),
         "notes": plan.notes,
         "header": header.map(Header::new),
     })
@@ -243,7 +245,7 @@ fn print_plan(plan: &v1::BalancePlan, verbose: bool, screen: &mut Screen) -> io:
         screen.print_text(&format!("Total: {effects}"))?;
     }
     for note in &plan.notes {
-        // The review has already shown the risks.
+        // A node of 0.9.0 repeats a risk as a note, and the review has already shown it.
         if !plan.risks.iter().any(|risk| risk.text == *note) {
             screen.print_text(&format!("Note: {note}"))?;
         }
