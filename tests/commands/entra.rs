@@ -33,7 +33,7 @@ credential_ref = "CREDENTIAL"
 linked_hubs = ["a.azure-devices.TLD", "b.azure-devices.TLD"]
 "#;
 const SERVER: &str = r#"
-allowed_credentials = ["CREDENTIAL"]
+allowed_credentials = ["token-file:token", "managed-identity:*", "workload-identity:*"]
 arm_credential = "CREDENTIAL"
 sweep_every = "0"
 dps_operations_per_minute = { 0NE1 = 500000 }

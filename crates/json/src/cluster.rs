@@ -40,7 +40,7 @@ documents! {
         header: Option<Header> = Header::of(&status.header),
         conditions: Vec<Condition> = each(&status.conditions, Condition::new),
         backup: Option<BackupStatus> = status.backup.as_ref().map(BackupStatus::new),
-        /// `null` below feature level 5.
+        /// `null` until the node has joined its cluster.
         history: Option<HistoryExtent> = status.history.map(HistoryExtent::new),
         leader_changes: u64 = status.leader_changes,
         since_leader_change_ms: Option<u64> = status.since_leader_change.as_ref().map(millis),

@@ -122,15 +122,19 @@ async fn assert_learned(bed: &AzureBed) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn sweep_learns_ids_and_reports_only_real_drift() {
-    // A device without an identity would soon register again, which ends its drift.
+async fn sweep_learns_ids_and_retires_only_the_deleted_device() {
+    // A device without an identity would soon register again.
     let test = enrolled_with(255).await;
     let (bed, gone) = (&test.bed, "boiler-000001");
     assert_eq!(import(bed).await.created, u64::from(DEVICES));
     let epoch = bed.mapping("boiler-000000").await.epoch;
     bed.hubs[HUBS[0]].delete_identity(&device(gone), &IfMatch::Any).await.unwrap();
-    assert_eq!(drift_after_sweep(bed).await, [(gone.to_owned(), DriftClass::Missing)]);
-    assert_eq!(import(bed).await.unchanged, u64::from(DEVICES));
+    assert_eq!(drift_after_sweep(bed).await, []);
+    for (device, _) in fleet() {
+        let is_retired = bed.mapping(&device).await.status() == v1::MappingStatus::Unassigned;
+        assert_eq!(is_retired, device == gone, "{device}");
+    }
+    assert!(import(bed).await.unchanged >= u64::from(DEVICES - 1));
     let mapping = bed.mapping("boiler-000000").await;
     assert_eq!((mapping.registration_id.as_str(), mapping.epoch), ("sn-000000", epoch));
     assert_learned(bed).await;
