@@ -2,6 +2,7 @@
 
 use std::collections::HashMap;
 
+use super::entry::ENCODING_ADVICE;
 use super::limits::FIELDS_MAX;
 use super::{Options, Purpose, Warnings, redact, trim, unquote};
 
@@ -97,6 +98,10 @@ impl Header {
         let (mut unknown, mut seen) = (Vec::new(), HashMap::new());
         for (name, column) in self.names.iter().zip(&self.columns) {
             match column {
+                // Excel saves a no-break space behind `hub` as one byte. Ignoring that column would store another hub.
+                Column::Unknown | Column::Label(_) if is_damaged_field(name) => {
+                    return Err(format!("the column name `{name:.40}` cannot be decoded; {ENCODING_ADVICE}"));
+                }
                 Column::Unknown => unknown.push(format!("`{name:.40}`")),
                 Column::Unused
                 | Column::Unnamed
@@ -150,6 +155,12 @@ pub(super) fn marks_event(name: &str) -> bool {
     let markers = ["eventtype", "eventtime", "specversion", "enqueuedtime", "operationname"];
     let name = normalize(name);
     markers.iter().any(|marker| name.starts_with(marker))
+}
+
+/// Returns true if a name has undecodable bytes, and would be a known column without them.
+fn is_damaged_field(name: &str) -> bool {
+    let decoded = name.replace(char::REPLACEMENT_CHARACTER, "");
+    decoded != name && !matches!(column(&decoded), Column::Unknown | Column::Unnamed)
 }
 
 fn column(name: &str) -> Column {

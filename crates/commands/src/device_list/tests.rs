@@ -88,6 +88,15 @@ fn first_entry(bytes: &[u8], flags: &str) -> Result<String, String> {
 }
 
 #[test]
+fn known_column_with_undecodable_name_is_refused() {
+    for name in ["hub\u{a0}", "status\u{a0}", "label.Größe"] {
+        let text = format!("device_id,{name}\na,b");
+        let error = first_entry(&encoding_rs::WINDOWS_1252.encode(&text).0, "").unwrap_err();
+        assert!(error.contains("cannot be decoded") && error.contains("--encoding"), "{error}");
+    }
+}
+
+#[test]
 fn used_value_that_is_not_utf8_is_refused() {
     for text in [
         "device_id,label.city\na,Москва",
