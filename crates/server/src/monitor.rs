@@ -204,9 +204,10 @@ impl Monitor {
             let reverted = nodes.iter().filter(|node| reversions.contains_key(&node.id));
             found.extend(reverted.map(conditions::entries_lost));
         }
-        found.extend(
-            self.raft.below_floor().map(|floor| replication::below_floor(&self.directory.node().name, floor)),
-        );
+        // Each way to the floor needs a quorum.
+        if has_quorum && let Some(floor) = self.raft.below_floor() {
+            found.push(replication::below_floor(&self.directory.node().name, floor));
+        }
         found.extend(replication::too_few_voters(&nodes, self.raft.voters_expected(nodes.len())));
         found.extend(nodes.iter().filter_map(|node| conditions::unreachable(node, has_quorum)));
         found.extend(nodes.iter().filter_map(|node| conditions::stalled(node, stalls_writes)));

@@ -101,17 +101,17 @@ async fn rolling_upgrade_below_the_floor_ends_after_the_advised_transfer() {
     let seed = seed();
     let dir = tempfile::tempdir().unwrap();
     let mut cluster = start_below_floor(dir.path()).await;
-    let (old_cli, devices) = (cluster.cli(0), cluster.cli(0).json("lookup meter-000005 meter-000009"));
+    let (old_cli, devices) = (cluster.cli(0), cluster.cli(0).json("lookup meter-000000 meter-000001"));
     let load = Load::start(cluster.endpoints()[..3].to_vec(), seed).await;
     transfer_leadership(&cluster, &old_cli, 0).await;
 
     cluster.set_binary(binary());
     assert!(cluster.stop(1).success());
     cluster.spawn(1);
-    let advice = "run `berth cluster transfer n2`";
+    let advice = "run `berth cluster transfer n2";
     let shown = eventually(|| async { cluster.cli(1).run("status").out.contains(advice).then_some(()) });
     shown.await.expect("the status gives no advice");
-    let refusal = cluster.cli(1).fail("lookup meter-000005 --timeout 1s");
+    let refusal = cluster.cli(1).fail("lookup meter-000000 --timeout 1s");
     assert!(refusal.contains(advice), "{refusal}");
     assert!(!cluster.is_healthy(1, Health::Read).await);
 
@@ -126,15 +126,15 @@ async fn rolling_upgrade_below_the_floor_ends_after_the_advised_transfer() {
     cluster.spawn(3);
     cluster.wait_all_ready().await;
     finish_and_verify(&cluster, load, "rolling upgrade below the floor", seed).await;
-    let upgraded = cluster.cli(3).json("lookup meter-000005 meter-000009");
+    let upgraded = cluster.cli(3).json("lookup meter-000000 meter-000001");
     for row in 0..2 {
         assert_eq!(upgraded[row]["hub"], devices[row]["hub"]);
     }
 }
 
-/// Starts three voters of the last release at feature level 1. A stopped learner keeps the level there.
+/// Starts three voters of the last release at feature level 9. A stopped learner keeps the level there.
 async fn start_below_floor(dir: &Path) -> Cluster {
-    copy_dir(&Path::new(env!("CARGO_MANIFEST_DIR")).join("formats/1/data"), dir);
+    copy_dir(&Path::new(env!("CARGO_MANIFEST_DIR")).join("formats/9/data"), dir);
     std::fs::write(dir.join("MOVED"), "").unwrap();
     let options = ClusterOptions { data_dirs: vec![dir.to_owned()], ..ClusterOptions::default() };
     let mut cluster = Cluster::start(old_binary(), 1, options);

@@ -3,7 +3,7 @@
 use std::io;
 
 use berth_client::{Client, v1};
-use berth_core::pluralize;
+use berth_core::{LEVEL_FLOOR, pluralize};
 use berth_json::cluster::{ClusterStatus, Condition, MigrationSummary, Node, PlaceFill};
 use berth_json::history::HistoryExtent;
 use berth_ops::read;
@@ -135,7 +135,7 @@ fn print_summary(status: &v1::StatusResponse, screen: &mut Screen) -> io::Result
         availability(status.serving_reads),
         availability(status.serving_writes)
     ))?;
-    if (1..status.known_feature_level).contains(&status.feature_level) {
+    if (LEVEL_FLOOR..status.known_feature_level).contains(&status.feature_level) {
         screen.print_text(&format!(
             "The cluster stays at feature level {} until all nodes support a newer one; this node \
              supports {}.",

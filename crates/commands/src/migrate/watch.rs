@@ -539,6 +539,7 @@ mod tests {
         }
         let mut instructed = moving(false, true);
         instructed.members = Some(v1::MemberCounts { instructed: 250, ..Default::default() });
+        instructed.waves[0].members = None;
         instructed.waves[1].members = instructed.members;
         let line = last_line(&[instructed]);
         assert!(line.ends_with("waiting for 250 devices to re-register with DPS"), "{line}");

@@ -171,8 +171,7 @@ fn position_error(position: &str, error: HistoryError) -> ApiError {
     let message = match error {
         HistoryError::Damage(damage) => return data_loss(&damage),
         HistoryError::Disabled => {
-            let message =
-                "the history needs feature level 5; retry ten minutes after the last node is upgraded";
+            let message = "the cluster records no history yet; see `berth cluster status`";
             return ApiError::with_reason(Code::FailedPrecondition, ErrorReason::FeatureLevelTooLow, message);
         }
         HistoryError::Trimmed(oldest) if oldest.revision == 0 => format!(
