@@ -1,6 +1,6 @@
 //! Compares Azure's view of a device with the directory.
 //!
-//! The server queries Azure and passes the responses to [`judge`], which decides what to store. [`conclude`] decides
+//! The server collects Azure's answers in an [`Evidence`]. [`judge`] decides from them what to store, and [`conclude`]
 //! whether an absent device is gone. Only then is an app told so, or does the device lose its stored hub.
 //!
 //! DPS reports a device's old hub until the device registers again. Berth therefore adopts that hub only if
@@ -12,6 +12,7 @@
 mod adopt;
 mod conclude;
 mod enrollment;
+mod evidence;
 mod judge;
 mod registry;
 mod scopes;
@@ -28,10 +29,13 @@ pub use enrollment::{
     EnrollmentVerdict, event_after_restore, judge_enrollment, judge_member_enrollment, judge_removed_member,
     judge_retired_in_group,
 };
+pub use evidence::{
+    Evidence, Explanation, HubFact, HubIdentity, HubSearch, IdentityStatus, ScopeFact, Source,
+};
 pub use judge::{judge, judge_connection, judge_group_row};
-pub use scopes::{OtherScope, judge_other_scope};
+pub use scopes::{OtherScope, judge_other_scope, last_assignment};
 pub use trigger::VerifyTrigger;
-pub use without_dps::{Presence, expected_move, locate};
+pub use without_dps::{Presence, expected_move, locate, locate_beside};
 
 use crate::migration::MoveKind;
 use crate::{Assign, DeviceId, HubName, HubNo, Mapping, MemberEvent, Scope, Status, Timestamp, Topology};

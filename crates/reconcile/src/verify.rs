@@ -17,6 +17,7 @@
 
 mod absence;
 pub(crate) mod backlog;
+mod check;
 mod copies;
 mod destination;
 pub mod device;

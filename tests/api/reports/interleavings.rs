@@ -9,6 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use berth_azure::hub::Identity;
 use berth_consensus::raft::Clock;
 use berth_core::reconcile::{ObservedIdentity, ObservedRegistration};
 use berth_core::{DeviceId, HubName, RegistrationId, Scope, Timestamp};
@@ -203,14 +204,14 @@ impl AzureApi for ModelAzure {
         Box::pin(self.dps(id.as_str(), respond))
     }
 
-    fn identity<'a>(
+    fn read_identity<'a>(
         &'a self,
         _: &'a HubName,
-        device: &'a DeviceId,
-    ) -> BoxFuture<'a, Result<ObservedIdentity, AzureApiError>> {
+        id: &'a berth_azure::id::DeviceId,
+    ) -> BoxFuture<'a, Result<Option<Identity>, AzureApiError>> {
         Box::pin(async move {
             let _ = self.paused.clone().wait_for(|paused| !paused).await;
-            Ok(self.azure.lock().devices[device.as_str()].identity)
+            Ok(super::mock_azure::identity_body(id, self.azure.lock().devices[id.as_str()].identity))
         })
     }
 }

@@ -185,6 +185,17 @@ impl MockAzure {
     }
 }
 
+pub fn identity_body(id: &berth_azure::id::DeviceId, identity: ObservedIdentity) -> Option<Identity> {
+    let status = match identity {
+        ObservedIdentity::Missing => return None,
+        ObservedIdentity::Disabled => DeviceStatus::Disabled,
+        _ => DeviceStatus::Enabled,
+    };
+    let mut body = Identity::new(id.clone());
+    body.status = Some(status);
+    Some(body)
+}
+
 impl AzureApi for MockAzure {
     fn has_hub_credential(&self, _: &HubName) -> bool {
         !self.state.lock().lacks_hub_credentials
@@ -210,35 +221,20 @@ impl AzureApi for MockAzure {
         Box::pin(self.handle_call(false, |state| Ok(state.enrollments.get(id.as_str()).cloned())))
     }
 
-    fn identity<'a>(
-        &'a self,
-        hub: &'a HubName,
-        device: &'a DeviceId,
-    ) -> BoxFuture<'a, Result<ObservedIdentity, AzureApiError>> {
-        let respond = |state: &MockState| {
-            if state.removed.contains(&(hub.to_string(), device.to_string())) {
-                return Ok(ObservedIdentity::Missing);
-            }
-            state.identities.get(device.as_str()).cloned().unwrap_or(Ok(ObservedIdentity::Missing))
-        };
-        Box::pin(self.handle_call(false, respond))
-    }
-
     fn read_identity<'a>(
         &'a self,
         hub: &'a HubName,
         id: &'a berth_azure::id::DeviceId,
     ) -> BoxFuture<'a, Result<Option<Identity>, AzureApiError>> {
-        Box::pin(async move {
-            let status = match self.identity(hub, &id.as_str().parse().unwrap()).await? {
-                ObservedIdentity::Missing => return Ok(None),
-                ObservedIdentity::Disabled => DeviceStatus::Disabled,
-                _ => DeviceStatus::Enabled,
-            };
-            let mut identity = Identity::new(id.clone());
-            identity.status = Some(status);
-            Ok(Some(identity))
-        })
+        let respond = |state: &MockState| {
+            if state.removed.contains(&(hub.to_string(), id.as_str().to_owned())) {
+                return Ok(None);
+            }
+            let identity =
+                state.identities.get(id.as_str()).cloned().unwrap_or(Ok(ObservedIdentity::Missing))?;
+            Ok(identity_body(id, identity))
+        };
+        Box::pin(self.handle_call(false, respond))
     }
 
     fn read_enrollment<'a>(

@@ -57,6 +57,8 @@ pub struct Readings {
     pub mapped_hub: HubReading,
     pub other_hubs: HubReading,
     pub is_seen_elsewhere: bool,
+    /// DPS may show a new registration late, even if it shows no record now.
+    pub needs_second_reading: bool,
     pub movement: Movement,
     /// The start of this check.
     pub started_ms: u64,
@@ -72,6 +74,11 @@ impl Readings {
         matches!(self.dps, DpsReading::Unread | DpsReading::Failed)
             || has_failed(self.mapped_hub)
             || has_failed(self.other_hubs)
+    }
+
+    /// Returns true if DPS may not show a registration yet that has caused the first miss.
+    pub fn awaits_dps(&self) -> bool {
+        (self.dps == DpsReading::Recorded || self.needs_second_reading) && !self.outlasts_lag()
     }
 
     /// Returns true if DPS has had the time to show any registration that has caused the first miss.
@@ -157,7 +164,7 @@ pub fn conclude(readings: &Readings, now_ms: u64) -> Conclusion {
     }
     // DPS shows a move up to 5 s after the old hub has lost the device. Until then, its old record looks like a
     // deletion.
-    if readings.dps == DpsReading::Recorded && !readings.outlasts_lag() {
+    if readings.awaits_dps() {
         // Berth cannot read this hub, so only the app's own call can show that the device is back. After `TooEarly`, an
         // app repeats only its report. After `Registering`, it calls the hub again.
         if readings.mapped_hub == HubReading::Exempt {

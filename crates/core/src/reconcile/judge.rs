@@ -1,21 +1,6 @@
 //! The rules that turn Azure's responses into a [`Verdict`].
 //!
-//! The judge does not always see what Azure has answered. These functions in `reconcile/verify` rewrite its input:
-//!
-//! | Function | Rewrite |
-//! |---|---|
-//! | `is_from_other_scope` | An identity that another scope has created becomes `Missing`. |
-//! | `is_leftover` | So does an unconnected identity at a third hub, while the device may be at an offline source. |
-//! | `may_count_as_unknown`, `unknown_if_hub_fails` | A failed read of a registry becomes `Unknown`. |
-//! | `read_reported_hub` | A reported hub that is offline or has no credential becomes `Unknown`. |
-//! | `read_twins_for_proof`, `confirm_missing_twin`, `reuse_miss` | A missing twin, or an earlier miss, replaces a read of the registry. |
-//! | `reuse_kept_registration` | An earlier record replaces a read of DPS. |
-//! | `adopting_scope_after_restore` | A scope that enforces adopts instead. |
-//! | `last_assignment`, `only_mapped_hub` | Another scope's record is reduced to its assignment, and judged without the other hubs. |
-//! | `mapped_hub_presence` | Without DPS, a revoked identity or a failing offline hub becomes `Unread`. |
-//!
-//! `judge_by_connection` and `is_missed` can overrule the verdict. `is_retired_copy`, `note_mapped_hub`, `add_listed_presences`
-//! and `assume_late_record` rewrite the readings for [`conclude`](super::conclude()).
+//! [`Evidence`](super::Evidence) decides which answers the judge sees.
 
 mod copies;
 

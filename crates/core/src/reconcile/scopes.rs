@@ -6,7 +6,8 @@
 use super::registry::Unread;
 use super::{Drift, DriftClass, DriftSide, JudgeInput, ObservedIdentity, ObservedRegistration, Verdict};
 use crate::{
-    Assign, EvidenceSource, Hub, Mapping, Origin, Precondition, RegistrationId, RepairRule, Status, Topology,
+    Assign, DeviceId, EvidenceSource, Hub, HubName, Mapping, Origin, Precondition, RegistrationId,
+    RepairRule, Status, Topology,
 };
 
 /// The facts that [`judge_other_scope`] needs besides the other scope's registration.
@@ -27,6 +28,23 @@ pub fn judge_other_scope(topology: &Topology, input: &JudgeInput<'_>, other: Oth
     let hub = input.registration.assigned_hub(topology, input.device).and_then(|no| topology.hub(no));
     let Some((mapping, hub)) = input.mapping.zip(hub) else { return Verdict::Confirmed };
     Rival { topology, input, other, mapping, hub }.judge().unwrap_or_else(Verdict::from)
+}
+
+/// Returns where another scope has last sent the device. `recorded_hub` is the hub that its record names.
+///
+/// A failed registration leaves the device at the hub of its previous one. The judge of other scopes considers only
+/// assignments, and would miss a device that works there.
+pub fn last_assignment(
+    state: ObservedRegistration,
+    recorded_hub: Option<HubName>,
+    device: &DeviceId,
+) -> ObservedRegistration {
+    match (state, recorded_hub) {
+        (ObservedRegistration::Failed { updated, .. }, Some(hub)) => {
+            ObservedRegistration::Assigned { hub, device: device.clone(), updated }
+        }
+        (state, _) => state,
+    }
 }
 
 struct Rival<'a> {

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use super::Evidence;
 use crate::migration::{Migrations, Mode, MoveKind};
 use crate::{HubNo, Mapping, MemberEvent, Status};
 
@@ -45,6 +46,25 @@ pub fn locate(presences: &BTreeMap<HubNo, Presence>) -> Option<HubNo> {
         [(hub, _)] => Some(*hub),
         _ => None,
     }
+}
+
+/// Like [`locate`], with the mapped hub's own reading. `may_move` says whether an [`expected_move`] exists.
+pub fn locate_beside(
+    evidence: &Evidence,
+    (hub, presence): (HubNo, Presence),
+    may_move: bool,
+) -> Option<HubNo> {
+    let is_revoked = match presence {
+        Presence::Revoked => true,
+        // Only in a handover or its rollback does an operator disable the old identity to move a device.
+        Presence::Disabled => !may_move,
+        _ => false,
+    };
+    // Only a connection elsewhere then shows a move. An enabled copy must not count as the new home, or a stolen device
+    // would be mapped to an identity that admits it.
+    let mut presences = evidence.presences();
+    presences.insert(hub, if is_revoked { Presence::Unread } else { presence });
+    locate(&presences)
 }
 
 /// Returns the one hub to which a mapping follows its device by itself, with the event that records the move.

@@ -47,20 +47,6 @@ pub trait AzureApi: Send + Sync + 'static {
         Box::pin(async move { Ok(self.read_enrollment(scope, id).await?.map(|record| record.state)) })
     }
 
-    /// The status in [`Self::read_identity`], for the same purpose.
-    fn identity<'a>(
-        &'a self,
-        hub: &'a HubName,
-        device: &'a DeviceId,
-    ) -> AzureApiFuture<'a, ObservedIdentity> {
-        Box::pin(async move {
-            let id = id::DeviceId::new(device.as_str())
-                .map_err(|error| AzureApiError::InvalidResponse(error.to_string()))?;
-            let found = self.read_identity(hub, &id).await?;
-            Ok(found.as_ref().map_or(ObservedIdentity::Missing, observe_identity))
-        })
-    }
-
     /// Reads a whole identity, with its keys. Returns `None` if the hub does not find the device.
     fn read_identity<'a>(
         &'a self,

@@ -5,18 +5,18 @@ use std::time::Duration;
 use berth_azure::hub::{Configuration, ConnectionState, Identity, Service, Twin};
 use berth_azure::{AzureError, IfMatch, id};
 use berth_core::limits::HUB_PERCENT;
-use berth_core::reconcile::{ObservedIdentity, Presence};
-use berth_core::{DeviceId, Hub};
+use berth_core::reconcile::{HubFact, HubIdentity, IdentityStatus, ObservedIdentity};
+use berth_core::{DeviceId, Hub, Timestamp};
 use serde_json::Value;
 
 use super::Azure;
-use super::api::{AzureApiFuture, observe_identity};
+use super::api::{AzureApiFuture, observe_status};
 use super::client::{first_page, page_query};
 use super::errors::{AzureApiError, classify_hub_error, hub_refusal, unless_missing};
 use super::gate::{BudgetStatus, Gate, Priority};
 use super::listing::IdentityRow;
 use super::pages::Pages;
-use crate::node::budget::{BudgetKey, Rate};
+use crate::node::budget::{BudgetKey, Rate, millis};
 use crate::outcome::{FailureCause, HubRefusal, QueryError, QueryResult};
 
 const GET_IDENTITY: &str = "get identity";
@@ -72,6 +72,29 @@ impl Azure {
         service.map(drop).map_err(|error| QueryError::new(FailureCause::NoHubAccess, error, Duration::ZERO))
     }
 
+    /// Reads an identity in the registry. The fact is an answer, never a failure.
+    pub async fn registry_fact(
+        &self,
+        hub: &Hub,
+        device: &DeviceId,
+        priority: Priority,
+    ) -> QueryResult<HubFact> {
+        let id = azure_id(device)?;
+        let gate = self.registry_gate(hub).with_report_share(GET_IDENTITY, 1, priority)?;
+        let found =
+            gate.call(GET_IDENTITY, priority, || self.access.api.read_identity(&hub.name, &id)).await?;
+        let fact = HubFact::from(found.map(|identity| HubIdentity {
+            is_connected: identity.connection_state == Some(ConnectionState::Connected),
+            last_active: activity(identity.last_activity_time),
+            status: identity_status(identity.is_enabled(), identity.status_reason.as_deref()),
+        }));
+        // After a restore, no migration may know that this hub has markers.
+        if fact.identity() == ObservedIdentity::Marked {
+            self.markers.add(hub.no, device);
+        }
+        Ok(fact)
+    }
+
     /// Reads the status of an identity in the registry.
     pub async fn identity(
         &self,
@@ -79,36 +102,42 @@ impl Azure {
         device: &DeviceId,
         priority: Priority,
     ) -> QueryResult<ObservedIdentity> {
-        let gate = self.registry_gate(hub).with_report_share(GET_IDENTITY, 1, priority)?;
-        let identity =
-            gate.call(GET_IDENTITY, priority, || self.access.api.identity(&hub.name, device)).await?;
-        self.note_marker(identity, hub, device);
-        Ok(identity)
+        self.registry_fact(hub, device, priority).await.map(HubFact::identity)
     }
 
-    /// Like [`Self::identity`]. It also returns true if the registry shows the device connected.
-    pub(crate) async fn identity_and_connection(
+    /// Reads a twin, which does not spend the registry's small budget. A hub may hide the twin of a disabled device.
+    pub(crate) async fn twin_fact(
         &self,
         hub: &Hub,
         device: &DeviceId,
         priority: Priority,
-    ) -> QueryResult<(ObservedIdentity, bool)> {
-        let id = azure_id(device)?;
-        let gate = self.registry_gate(hub).with_report_share(GET_IDENTITY, 1, priority)?;
-        let read = || self.access.api.read_identity(&hub.name, &id);
-        let Some(found) = gate.call(GET_IDENTITY, priority, read).await? else {
-            return Ok((ObservedIdentity::Missing, false));
-        };
-        let identity = observe_identity(&found);
-        self.note_marker(identity, hub, device);
-        Ok((identity, found.connection_state == Some(ConnectionState::Connected)))
+    ) -> QueryResult<HubFact> {
+        let found = self.twin(hub, device, priority).await?;
+        Ok(HubFact::from(found.map(|twin| HubIdentity {
+            is_connected: twin.connection_state == Some(ConnectionState::Connected),
+            last_active: activity(twin.last_activity_time),
+            status: match identity_status(twin.is_enabled(), twin.status_reason.as_deref()) {
+                IdentityStatus::Marked => IdentityStatus::Revoked,
+                status => status,
+            },
+        })))
     }
 
-    /// After a restore, no migration may know that this hub has markers.
-    fn note_marker(&self, identity: ObservedIdentity, hub: &Hub, device: &DeviceId) {
-        if identity == ObservedIdentity::Marked {
-            self.markers.add(hub.no, device);
+    /// Reads a disabled identity again for its reason, and omits the connection.
+    pub(crate) async fn with_reason(
+        &self,
+        fact: HubFact,
+        hub: &Hub,
+        device: &DeviceId,
+        priority: Priority,
+    ) -> HubFact {
+        let HubFact::Has(mut identity) = fact else { return fact };
+        if fact.identity() == ObservedIdentity::Disabled
+            && !matches!(self.identity_with_keys(hub, device, priority).await, Ok(Some(_)))
+        {
+            identity.status = IdentityStatus::Revoked;
         }
+        HubFact::Has(HubIdentity { is_connected: false, ..identity })
     }
 
     /// Reads an identity with its keys, for a later write. Returns `None` if the hub does not find the device.
@@ -136,67 +165,9 @@ impl Azure {
         is_spare && matches!(self.twin(hub, device, Priority::Immediate).await, Ok(None))
     }
 
-    /// Reads a device's status and connection. A hub may hide the twin of a disabled device, so the registry confirms an absence.
-    pub(crate) async fn presence(
-        &self,
-        hub: &Hub,
-        device: &DeviceId,
-        priority: Priority,
-    ) -> QueryResult<Presence> {
-        match self.twin(hub, device, priority).await {
-            Ok(Some(twin)) => Ok(presence_in(&twin)),
-            Err(error) if !error.cause.is_closed_hub() => Err(error),
-            _ => self.registry_presence(hub, device, priority).await,
-        }
-    }
-
-    /// Like [`Self::presence`], but spends the registry's small budget only at a hub that refuses twin reads.
-    pub(crate) async fn twin_presence(
-        &self,
-        hub: &Hub,
-        device: &DeviceId,
-        priority: Priority,
-    ) -> QueryResult<Presence> {
-        match self.twin(hub, device, priority).await {
-            Err(error) if error.cause.is_closed_hub() => self.registry_presence(hub, device, priority).await,
-            twin => Ok(twin?.as_ref().map_or(Presence::Missing, presence_in)),
-        }
-    }
-
-    async fn registry_presence(
-        &self,
-        hub: &Hub,
-        device: &DeviceId,
-        priority: Priority,
-    ) -> QueryResult<Presence> {
-        let identity = self.identity(hub, device, priority).await?;
-        Ok(self.presence_of(identity, hub, device, priority).await)
-    }
-
-    /// Reads the status reason if the identity is disabled.
-    pub(crate) async fn presence_of(
-        &self,
-        identity: ObservedIdentity,
-        hub: &Hub,
-        device: &DeviceId,
-        priority: Priority,
-    ) -> Presence {
-        match identity {
-            ObservedIdentity::Enabled | ObservedIdentity::Marked => Presence::Enabled,
-            ObservedIdentity::Disabled => match self.identity_with_keys(hub, device, priority).await {
-                Ok(Some(identity)) => disabled_with(identity.status_reason.as_deref()),
-                // The unread reason may mark a revocation.
-                _ => Presence::Revoked,
-            },
-            ObservedIdentity::Missing => Presence::Missing,
-            ObservedIdentity::Unknown => Presence::Unread,
-        }
-    }
-
     /// Returns false also if the twin cannot be read.
     pub async fn is_connected(&self, hub: &Hub, device: &DeviceId) -> bool {
-        let twin = self.twin(hub, device, Priority::Urgent).await;
-        matches!(twin, Ok(Some(twin)) if twin.connection_state == Some(ConnectionState::Connected))
+        self.twin_fact(hub, device, Priority::Urgent).await.is_ok_and(HubFact::is_connected)
     }
 
     pub async fn edge_agent_twin(
@@ -382,16 +353,17 @@ pub enum NudgeCall<'a> {
     Property(&'a str, &'a str),
 }
 
-fn disabled_with(reason: Option<&str>) -> Presence {
-    if reason.is_none_or(str::is_empty) { Presence::Disabled } else { Presence::Revoked }
+fn identity_status(is_enabled: bool, reason: Option<&str>) -> IdentityStatus {
+    match observe_status(is_enabled, reason) {
+        ObservedIdentity::Marked => IdentityStatus::Marked,
+        _ if is_enabled => IdentityStatus::Enabled,
+        _ if reason.is_none_or(str::is_empty) => IdentityStatus::Disabled,
+        _ => IdentityStatus::Revoked,
+    }
 }
 
-pub(crate) fn presence_in(twin: &Twin) -> Presence {
-    match twin.connection_state {
-        _ if !twin.is_enabled() => disabled_with(twin.status_reason.as_deref()),
-        Some(ConnectionState::Connected) => Presence::Connected,
-        _ => Presence::Enabled,
-    }
+fn activity(time: Option<berth_azure::Timestamp>) -> Option<Timestamp> {
+    Some(Timestamp(millis(time?.since_unix()?)))
 }
 
 fn azure_id(device: &DeviceId) -> QueryResult<id::DeviceId> {

@@ -10,7 +10,7 @@ use berth_core::reconcile::{DPS_LAG_MS, ObservedRegistration, VerifyTrigger};
 use berth_core::{DeviceId, Epoch, Mapping};
 
 use super::Verifier;
-use super::absence::Check;
+use super::check::Check;
 use crate::azure::gate::{DPS_OPERATIONS, Priority};
 use crate::node::budget::ReportRank;
 use crate::node::directory::served_scope;

@@ -1,14 +1,12 @@
 //! Checks which copy of an identity is connected, if DPS has no record of the device.
 
 use berth_core::reconcile::{
-    Drift, DriftClass, DriftSide, JudgeInput, ObservedIdentity, ObservedRegistration, Presence, Verdict,
-    VerifyTrigger, judge_connection, locate,
+    Drift, DriftClass, DriftSide, Evidence, JudgeInput, ObservedIdentity, ObservedRegistration, Presence,
+    Verdict, VerifyTrigger, judge_connection, locate,
 };
 use berth_core::{DeviceId, Epoch, HubNo, Status};
 
 use super::Verifier;
-use super::absence::Check;
-use super::hub_search::Presences;
 use crate::azure::gate::Priority;
 use crate::ids::DeviceQuery;
 use crate::node::directory::directory_side;
@@ -21,6 +19,7 @@ impl Verifier {
         query: &DeviceQuery,
         case: JudgeInput<'_>,
         verdict: &Verdict,
+        evidence: &mut Evidence,
     ) -> QueryResult<Option<Verdict>> {
         if !needs_connections(query, &case, verdict) {
             return Ok(None);
@@ -28,13 +27,14 @@ impl Verifier {
         let topology = query.snapshot.topology();
         let has_copy =
             |hub: &HubNo| case.identities.get(hub).is_some_and(|identity| identity.status().is_some());
-        let presences = self
-            .read_presences(query, |hub| match case.identities.get(&hub) {
-                Some(_) => has_copy(&hub),
-                // Each lookup of a device without a record would otherwise read a twin at every linked hub.
-                None => !query.trigger.trusts_dps(),
-            })
-            .await?;
+        let is_wanted = |hub| match case.identities.get(&hub) {
+            Some(_) => has_copy(&hub),
+            // Each lookup of a device without a record would otherwise read a twin at every linked hub.
+            None => !query.trigger.trusts_dps(),
+        };
+        self.search_linked_hubs(query, is_wanted, evidence).await?;
+        let mut presences = evidence.presences();
+        presences.retain(|hub, _| is_wanted(*hub));
         // Without a record, only a connection shows that the device uses a copy. If that hub has not answered, the check
         // fails. Otherwise it could retire a device that works.
         if presences.iter().any(|(hub, presence)| *presence == Presence::Unread && has_copy(hub)) {
@@ -56,8 +56,9 @@ impl Verifier {
         if !is_unrecorded(&registration) {
             return Ok(None);
         }
-        let presences = self.read_presences(&query, |_| true).await?;
-        let hub = locate(&presences).and_then(|no| query.snapshot.topology().hub(no));
+        let mut evidence = Evidence::default();
+        self.search_linked_hubs(&query, |_| true, &mut evidence).await?;
+        let hub = locate(&evidence.presences()).and_then(|no| query.snapshot.topology().hub(no));
         Ok(hub.map(|hub| Drift {
             class: DriftClass::Pending,
             ours: directory_side(&query.snapshot, &query.mapping),
@@ -65,19 +66,17 @@ impl Verifier {
         }))
     }
 
-    /// Reads the wanted ones among the mapped hub and the linked hubs. All other hubs count as lacking the device.
-    pub(super) async fn read_presences(
+    /// Reads the wanted ones among the mapped hub and the linked hubs.
+    pub(super) async fn search_linked_hubs(
         &self,
         query: &DeviceQuery,
         is_wanted: impl Fn(HubNo) -> bool,
-    ) -> QueryResult<Presences> {
+        evidence: &mut Evidence,
+    ) -> QueryResult<()> {
         let topology = query.snapshot.topology();
         let is_linked = |hub| query.scope.linked_hubs.contains(&hub) || query.mapping.hub == Some(hub);
-        let skipped = topology.hubs().filter(|hub| !is_linked(hub.no) || !is_wanted(hub.no));
-        let mut presences = Presences::from_iter(skipped.map(|hub| (hub.no, Presence::Missing)));
-        let mut check = Check::new(query.trigger, self.term.clock.now_ms());
-        self.search_hubs(topology, &query.device, &mut presences, &mut check).await?;
-        Ok(presences)
+        let hubs = Vec::from_iter(topology.hubs().filter(|hub| is_linked(hub.no) && is_wanted(hub.no)));
+        self.search_hubs(topology, &query.device, hubs, evidence).await.map(drop)
     }
 }
 

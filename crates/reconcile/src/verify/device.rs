@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use berth_core::reconcile::{
-    ASSIGNING_TTL_MS, CONFIRMED_TTL_MS, DRIFT_TTL_MS, Drift, DriftClass, DriftSide, Identities,
-    NEGATIVE_TTL_MS, NoHubReason, ObservedIdentity, ObservedRegistration, Verdict, VerifyTrigger,
+    ASSIGNING_TTL_MS, CONFIRMED_TTL_MS, DRIFT_TTL_MS, Drift, DriftClass, DriftSide, Evidence, HubFact,
+    NEGATIVE_TTL_MS, NoHubReason, ObservedRegistration, Verdict, VerifyTrigger,
 };
 use berth_core::{
     Assign, Command, DeviceId, Epoch, EvidenceSource, Mapping, MemberEvent, MemberUpdate, MigrationAction,
@@ -13,7 +13,7 @@ use berth_core::{
 use futures_util::future::BoxFuture;
 
 use super::Verifier;
-use super::absence::Check;
+use super::check::Check;
 use super::flights::device_flight_key;
 use super::priority::{priority_of, reporter_of};
 use crate::azure::gate::{DPS_OPERATIONS, Gate, Priority};
@@ -211,7 +211,7 @@ impl Verifier {
             && query.is_at_mapped_hub(&registration)
             && self.term.repeats.lock().is_first_registration(device, epoch)
         {
-            return self.confirm_placement(query, &registration, ObservedIdentity::Unknown).await;
+            return self.confirm_placement(query, &registration, HubFact::Exempt).await;
         }
         self.apply_registration(query, registration, priority, check).await
     }
@@ -227,7 +227,7 @@ impl Verifier {
         let device = &query.device;
         let epoch = query.mapping.epoch;
         self.read_twins_for_proof(query, &registration, check).await?;
-        let judged = self.judge_with(query, &registration, &mut check.identities).await;
+        let judged = self.judge_with(query, &registration, &mut check.evidence).await;
         // An app repeats its report while it waits for the registry's small budget. The kept record saves a read of DPS
         // for each repeat; see `reuse_kept_registration`.
         let (verdict, proof) = judged.inspect_err(|error| {
@@ -240,7 +240,7 @@ impl Verifier {
         let stays_retired = query.trigger.is_full_check()
             && query.mapping.is_retired()
             && matches!(verdict, Verdict::Negative { .. });
-        let is_missed = is_missed(query, &verdict, &check.identities);
+        let is_missed = is_missed(query, &verdict, &check.evidence);
         // A device that its hub lacks may have registered through another DPS instance. The check must ask those scopes
         // before it takes the hub away, keeps the device retired, or answers "not found". A report needs that even if
         // Berth cannot read the hub, because the app has seen the absence.
@@ -281,8 +281,7 @@ impl Verifier {
         };
         let mut verification = Verification::new(finding, ttl_ms);
         if is_missed {
-            self.complete_readings(query, &verification.finding, check).await?;
-            verification = self.conclude_absence(device, &query.mapping, check, verification);
+            verification = self.complete_absence(query, check, verification).await?;
         } else if matches!(verification.finding, Finding::Negative { kind: NoHubReason::Missing, .. }) {
             // No app waits, but the judge needs the time of the first miss to retire an instructed member.
             self.note_miss(device, epoch, check);
@@ -336,10 +335,10 @@ impl Verifier {
             && may_keep(query, &kept)
             && let Some(hub) = mapping.hub.and_then(|no| snapshot.topology().hub(no))
         {
-            let identity = self.read_reported_hub(hub, device, mapping).await?;
-            check.identities.insert(hub.no, identity);
+            let (source, fact) = self.read_reported_hub(hub, device, mapping).await?;
+            check.evidence.add_hub(hub.no, source, fact);
             self.term.absences.forget_registration(device);
-            return Ok(identity.status().is_some().then_some(kept));
+            return Ok(matches!(fact, HubFact::Has(_)).then_some(kept));
         }
         Ok(None)
     }
@@ -509,9 +508,9 @@ fn may_keep(query: &DeviceQuery, registration: &ObservedRegistration) -> bool {
 }
 
 /// Returns true if an app waits for this verdict, and it does not say where the device is.
-fn is_missed(query: &DeviceQuery, verdict: &Verdict, identities: &Identities) -> bool {
+fn is_missed(query: &DeviceQuery, verdict: &Verdict, evidence: &Evidence) -> bool {
     let has_caller = query.trigger.has_waiting_app();
-    let status = query.mapping.hub.and_then(|hub| identities.get(&hub)?.status());
+    let status = query.mapping.hub.and_then(|hub| evidence.identity(hub)?.status());
     if !has_caller || status.is_some() {
         return false;
     }

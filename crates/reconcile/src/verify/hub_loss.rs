@@ -6,13 +6,12 @@
 use std::time::Duration;
 
 use berth_core::reconcile::{
-    Conclusion, Drift, DriftClass, HubLoss, NEGATIVE_TTL_MS, NoHubReason, ObservedIdentity,
-    ObservedRegistration, Presence,
+    Conclusion, Drift, DriftClass, HubLoss, NEGATIVE_TTL_MS, NoHubReason, ObservedRegistration,
 };
 use berth_core::{DeviceId, Epoch};
 
 use super::Verifier;
-use super::absence::Check;
+use super::check::Check;
 use crate::ids::DeviceQuery;
 use crate::node::directory::directory_side;
 use crate::outcome::{Finding, Proof, QueryError, QueryResult, Verification};
@@ -39,10 +38,9 @@ impl Verifier {
             let drift = Drift { class: DriftClass::Missing, ours: directory_side(snapshot, mapping), theirs };
             return Ok(self.record_finding(query, mapping.epoch, absent(Some(drift))));
         }
-        let missing = absent(None);
-        check.needs_second_reading = true;
-        self.complete_readings(query, &missing.finding, check).await?;
-        let verification = self.conclude_absence(device, mapping, check, missing);
+        check.evidence.require_second_reading();
+        let verification = self.complete_absence(query, check, absent(None)).await?;
+        let readings = check.readings(snapshot.topology(), mapping);
         match &verification.conclusion {
             Some((Conclusion::Gone(gone), _)) if gone.is_repeated() => {
                 if let Some(assign) = gone.permit(loss) {
@@ -51,7 +49,7 @@ impl Verifier {
             }
             // A sweep or an event would take the finding as final, although a failed reading has left the device
             // unchecked. The error makes them count or repeat the check. An app gets the conclusion instead, and waits.
-            Some((_, problem)) if may_retire && check.readings.has_failed() => {
+            Some((_, problem)) if may_retire && readings.has_failed() => {
                 return Err(QueryError::temporary(problem));
             }
             _ => {}
@@ -60,11 +58,11 @@ impl Verifier {
         let verification = self.record_finding(query, mapping.epoch, verification);
         // No second reading is awaited if it could not retire the device: a report never does, this check came after
         // DPS's lag already, or another hub has the device.
-        if !may_retire || check.readings.outlasts_lag() || check.readings.is_seen_elsewhere {
+        if !may_retire || readings.outlasts_lag() || readings.is_seen_elsewhere {
             return Ok(verification);
         }
         self.term.absences.await_proof(device, mapping.epoch);
-        Ok(Verification::awaiting_proof(self.time_until_next_reading(&check.readings)))
+        Ok(Verification::awaiting_proof(self.time_until_next_reading(&readings)))
     }
 
     /// Returns the time for which a further check that may retire the device could prove nothing.
@@ -93,12 +91,8 @@ impl Verifier {
             // Without a record, the judge reads every linked hub.
             !names_hub && query.scope.linked_hubs.contains(&hub)
         };
-        for (hub, presence) in self.read_presences(query, is_needed).await? {
-            if is_needed(hub) && presence == Presence::Missing {
-                check.identities.insert(hub, ObservedIdentity::Missing);
-            }
-        }
-        Ok(())
+        check.evidence.add_earlier_miss();
+        self.search_linked_hubs(query, is_needed, &mut check.evidence).await
     }
 
     fn is_second_reading(&self, query: &DeviceQuery) -> bool {

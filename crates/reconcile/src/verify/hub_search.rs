@@ -1,20 +1,17 @@
 //! Looks for a device at the hubs at which it is not expected.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
-use berth_core::reconcile::{HubReading, Presence};
-use berth_core::{DeviceId, Hub, HubNo, Mapping, Topology};
+use berth_core::reconcile::{Evidence, HubFact, HubSearch, Source};
+use berth_core::{DeviceId, Hub, Topology};
 use futures_util::future::join_all;
 
 use super::Verifier;
-use super::absence::Check;
+use super::check::Check;
 use crate::azure::gate::Priority;
 use crate::outcome::{FailureCause, QueryError, QueryResult};
 
 const HUB_WAIT_MAX: Duration = Duration::from_secs(2);
-
-pub(super) type Presences = BTreeMap<HubNo, Presence>;
 
 impl Verifier {
     /// Returns true if a proof of absence needs no reading of this hub.
@@ -25,40 +22,97 @@ impl Verifier {
         topology.is_offline(hub) || !self.term.azure.has_credential(hub)
     }
 
-    /// Reads the hubs that `presences` lacks and that are not exempt, on spare budget.
+    /// Returns the fact of a hub that has not answered.
+    pub(super) fn unanswered(&self, topology: &Topology, hub: &Hub) -> HubFact {
+        if self.is_exempt(topology, hub) { HubFact::Exempt } else { HubFact::Failed }
+    }
+
+    /// Like [`Self::search_hubs`], as the last reading of a proof of absence.
+    pub(super) async fn search_for_proof(
+        &self,
+        topology: &Topology,
+        device: &DeviceId,
+        hubs: Vec<&Hub>,
+        check: &mut Check,
+    ) -> QueryResult<()> {
+        if let Some(failure) = self.search_hubs(topology, device, hubs, &mut check.evidence).await? {
+            check.describe_failure(failure);
+        }
+        check.evidence.end_search(HubSearch::Done);
+        Ok(())
+    }
+
+    /// Reads those of `hubs` that are not exempt, on spare budget. Returns the first failure.
     pub(super) async fn search_hubs(
         &self,
         topology: &Topology,
         device: &DeviceId,
-        presences: &mut Presences,
-        check: &mut Check,
-    ) -> QueryResult<()> {
-        let mut hubs = Vec::from_iter(topology.hubs());
-        hubs.retain(|hub| !presences.contains_key(&hub.no) && !self.is_exempt(topology, hub));
+        mut hubs: Vec<&Hub>,
+        evidence: &mut Evidence,
+    ) -> QueryResult<Option<QueryError>> {
+        hubs.retain(|hub| !self.is_exempt(topology, hub));
         let results = join_all(hubs.iter().map(|hub| self.search_hub(hub, device))).await;
-        check.exempt_other_hubs();
+        let mut failure = None;
         for (hub, result) in hubs.into_iter().zip(results) {
-            presences.insert(hub.no, *result.as_ref().unwrap_or(&Presence::Unread));
+            evidence.add_hub(hub.no, Source::Twin, *result.as_ref().unwrap_or(&HubFact::Failed));
             match result.map_err(|error| unread_hub(hub, error)) {
-                Ok(_) => check.readings.other_hubs = check.readings.other_hubs.max(HubReading::Absent),
+                Ok(_) => {}
                 // The drift list has the device at this hub. A check that went on without the hub would clear that entry,
                 // although the device may still be there.
                 Err(error) if self.is_listed_at(hub, device) => return Err(error),
-                Err(error) => check.add_failed_hub(error),
+                Err(error) => failure = failure.or(Some(error)),
             }
         }
-        Ok(())
+        Ok(failure)
     }
 
-    async fn search_hub(&self, hub: &Hub, device: &DeviceId) -> QueryResult<Presence> {
-        let azure = &self.term.azure;
+    async fn search_hub(&self, hub: &Hub, device: &DeviceId) -> QueryResult<HubFact> {
         // A hub that is listed as having the device must answer. Any other hub is asked for the twin, which spares its
         // registry's budget, and only briefly, so that one silent hub does not hold up every check.
         if self.is_listed_at(hub, device) {
-            return azure.presence(hub, device, Priority::Spare).await;
+            return self.read_confirmed_twin(hub, device, Priority::Spare).await;
         }
-        let read = self.term.clock.timeout(HUB_WAIT_MAX, azure.twin_presence(hub, device, Priority::Spare));
+        let read = self.term.clock.timeout(HUB_WAIT_MAX, self.read_twin(hub, device, Priority::Spare));
         read.await.map_err(|_| QueryError::timed_out())?
+    }
+
+    /// Spends the registry's small budget only at a hub that refuses twin reads.
+    pub(super) async fn read_twin(
+        &self,
+        hub: &Hub,
+        device: &DeviceId,
+        priority: Priority,
+    ) -> QueryResult<HubFact> {
+        match self.term.azure.twin_fact(hub, device, priority).await {
+            Err(error) if error.cause.is_closed_hub() => {
+                self.read_in_place_of_twin(hub, device, priority).await
+            }
+            result => result,
+        }
+    }
+
+    /// Like [`Self::read_twin`]. A hub may hide the twin of a disabled device, so the registry confirms an absence.
+    pub(super) async fn read_confirmed_twin(
+        &self,
+        hub: &Hub,
+        device: &DeviceId,
+        priority: Priority,
+    ) -> QueryResult<HubFact> {
+        match self.term.azure.twin_fact(hub, device, priority).await {
+            Ok(fact @ HubFact::Has(_)) => Ok(fact),
+            Err(error) if !error.cause.is_closed_hub() => Err(error),
+            _ => self.read_in_place_of_twin(hub, device, priority).await,
+        }
+    }
+
+    async fn read_in_place_of_twin(
+        &self,
+        hub: &Hub,
+        device: &DeviceId,
+        priority: Priority,
+    ) -> QueryResult<HubFact> {
+        let fact = self.term.azure.registry_fact(hub, device, priority).await?;
+        Ok(self.term.azure.with_reason(fact, hub, device, priority).await)
     }
 
     fn is_listed_at(&self, hub: &Hub, device: &DeviceId) -> bool {
@@ -67,28 +121,6 @@ impl Verifier {
             (drift.is_elsewhere() || drift.is_unknown_identity())
                 && drift.theirs.hub.as_ref() == Some(&hub.name)
         })
-    }
-}
-
-impl Check {
-    /// Notes the identities at other hubs than the mapped one.
-    ///
-    /// A retired device's copy counts only if it is connected. A leftover would otherwise keep apps waiting for a device
-    /// that was decommissioned.
-    pub(super) fn add_presences(&mut self, topology: &Topology, mapping: &Mapping, presences: &Presences) {
-        for (no, presence) in presences {
-            let counts = if mapping.is_retired() {
-                *presence == Presence::Connected
-            } else {
-                presence.status().is_some()
-            };
-            if counts
-                && mapping.hub != Some(*no)
-                && let Some(hub) = topology.hub(*no)
-            {
-                self.add_presence(&hub.name);
-            }
-        }
     }
 }
 

@@ -2,7 +2,8 @@
 
 use berth_core::migration::MoveKind;
 use berth_core::reconcile::{
-    DriftClass, Identities, JudgeInput, ObservedIdentity, ObservedRegistration, Verdict, judge,
+    DriftClass, Evidence, Explanation, HubFact, Identities, JudgeInput, ObservedIdentity,
+    ObservedRegistration, Source, Verdict, judge,
 };
 use berth_core::{Hub, HubNo, Mapping, RepairRule, Scope, Status, Timestamp, Topology};
 
@@ -22,15 +23,15 @@ impl Verifier {
         query: &DeviceQuery,
         registration: &ObservedRegistration,
     ) -> QueryResult<(Verdict, Proof)> {
-        self.judge_with(query, registration, &mut Identities::new()).await
+        self.judge_with(query, registration, &mut Evidence::default()).await
     }
 
-    /// Like [`Self::judge`]. It uses the known `identities`, and adds those that it reads.
+    /// Like [`Self::judge`]. It uses the `evidence`, and adds what it reads.
     pub(super) async fn judge_with(
         &self,
         query: &DeviceQuery,
         registration: &ObservedRegistration,
-        identities: &mut Identities,
+        evidence: &mut Evidence,
     ) -> QueryResult<(Verdict, Proof)> {
         let topology = query.snapshot.topology();
         let assigned_hub = registration.assigned_hub(topology, &query.device);
@@ -67,16 +68,19 @@ impl Verifier {
             ),
             now: Timestamp(self.term.clock.now_ms()),
         };
-        let (verdict, proof) = self.judge_with_hubs(topology, case, identities).await?;
+        let (verdict, proof) = self.judge_with_hubs(topology, case, evidence).await?;
+        let identities = &evidence.identities();
         if let Some(verdict) =
-            self.judge_by_connection(query, JudgeInput { identities, ..case }, &verdict).await?
+            self.judge_by_connection(query, JudgeInput { identities, ..case }, &verdict, evidence).await?
         {
             // The verdict follows a connection, so the identity at the mapped hub may be an unused copy. It must not
             // count as evidence that the device is there.
             return Ok((verdict, if proof == Proof::Absent { proof } else { Proof::None }));
         }
-        if is_retired_copy(query, registration, proof) {
-            identities.extend(query.mapping.hub.map(|hub| (hub, ObservedIdentity::Missing)));
+        if is_retired_copy(query, registration, proof)
+            && let Some(hub) = query.mapping.hub
+        {
+            evidence.explain(hub, Explanation::RetiredCopy);
             return Ok((verdict, Proof::Absent));
         }
         Ok((verdict, proof))
@@ -100,26 +104,27 @@ impl Verifier {
         &self,
         topology: &Topology,
         case: JudgeInput<'_>,
-        identities: &mut Identities,
+        evidence: &mut Evidence,
     ) -> QueryResult<(Verdict, Proof)> {
         loop {
-            let case = JudgeInput { identities, ..case };
+            let case = JudgeInput { identities: &evidence.identities(), ..case };
             let no = match judge(topology, &case) {
                 Verdict::QueryIdentity(no) => no,
                 verdict => return Ok((verdict, proof(topology, &case))),
             };
             let hub = topology.hub(no).ok_or_else(QueryError::superseded)?;
-            let mut identity = self.read_identity(topology, hub, &case).await?;
-            if identity.status().is_some()
-                && (self.is_from_other_scope(topology, hub, &case).await?
-                    || self.is_leftover(topology, hub, &case).await?)
-            {
-                identity = ObservedIdentity::Missing;
+            let (source, fact) = self.read_identity(topology, hub, &case).await?;
+            evidence.add_hub(no, source, fact);
+            if !matches!(fact, HubFact::Has(_)) {
+                continue;
             }
-            if identity.status().is_some() {
+            if self.is_from_other_scope(topology, hub, &case).await? {
+                evidence.explain(no, Explanation::OtherScope);
+            } else if self.is_leftover(topology, hub, &case).await? {
+                evidence.explain(no, Explanation::Leftover);
+            } else {
                 self.term.absences.forget_proof(case.device);
             }
-            identities.insert(no, identity);
         }
     }
 
@@ -163,9 +168,7 @@ impl Verifier {
         {
             return Ok(false);
         }
-        let (_, is_connected) =
-            self.term.azure.identity_and_connection(hub, case.device, Priority::Spare).await?;
-        Ok(!is_connected)
+        Ok(!self.term.azure.registry_fact(hub, case.device, Priority::Spare).await?.is_connected())
     }
 
     async fn read_identity(
@@ -173,7 +176,7 @@ impl Verifier {
         topology: &Topology,
         hub: &Hub,
         case: &JudgeInput<'_>,
-    ) -> QueryResult<ObservedIdentity> {
+    ) -> QueryResult<(Source, HubFact)> {
         let is_mapped = case.mapping.is_some_and(|mapping| mapping.hub == Some(hub.no));
         let is_assigned = case.registration.assigned_hub(topology, case.device) == Some(hub.no);
         // A search of all linked hubs must leave their budgets to reports.
@@ -189,14 +192,19 @@ impl Verifier {
             Some(mapping) if is_report && is_mapped && mapping.status == Status::Assigned => {
                 self.read_reported_hub(hub, case.device, mapping).await
             }
-            _ => self.term.azure.identity(hub, case.device, priority).await,
+            _ => self
+                .term
+                .azure
+                .registry_fact(hub, case.device, priority)
+                .await
+                .map(|fact| (Source::Registry, fact)),
         };
         let error = match result {
-            Ok(identity) => return Ok(identity),
+            Ok(answer) => return Ok(answer),
             Err(error) => error,
         };
-        if may_count_as_unknown(topology, hub, case, &error) {
-            return Ok(ObservedIdentity::Unknown);
+        if may_go_on_without(topology, hub, case, &error) {
+            return Ok((Source::Registry, self.unanswered(topology, hub)));
         }
         // Apps wait for as long as another hub may have the device. The error names that hub for the operator.
         if is_report && !is_mapped && error.is_from_azure {
@@ -206,8 +214,8 @@ impl Verifier {
     }
 }
 
-/// Returns true if the judge may continue with an unknown identity, although the read of `hub` has failed.
-fn may_count_as_unknown(topology: &Topology, hub: &Hub, case: &JudgeInput<'_>, error: &QueryError) -> bool {
+/// Returns true if the judge may continue, although the read of `hub` has failed.
+fn may_go_on_without(topology: &Topology, hub: &Hub, case: &JudgeInput<'_>, error: &QueryError) -> bool {
     let is_mapped = case.mapping.is_some_and(|mapping| mapping.hub == Some(hub.no));
     let is_assigned = case.registration.assigned_hub(topology, case.device) == Some(hub.no);
     let lacks_access = error.cause.is_closed_hub();
@@ -247,7 +255,7 @@ fn is_refuted(query: &DeviceQuery, aspect: DriftAspect, entry: &DriftEntry) -> b
 /// Returns true if the mapped hub has the identity of a retired device, but only a move has chosen that hub.
 ///
 /// A standby has a copy of every identity, even of a decommissioned device. Without a record or a connection, that copy
-/// counts as missing. Otherwise it would delay the answer to apps that the device is gone.
+/// does not count. Otherwise it would delay the answer to apps that the device is gone.
 fn is_retired_copy(query: &DeviceQuery, registration: &ObservedRegistration, proof: Proof) -> bool {
     proof == Proof::Registry && registration.is_absent() && query.mapping.is_retired_elsewhere()
 }

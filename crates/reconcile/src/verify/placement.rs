@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use berth_core::migration::MigrationSpec;
-use berth_core::reconcile::{Identities, ObservedIdentity, ObservedRegistration, Verdict, VerifyTrigger};
+use berth_core::reconcile::{Evidence, HubFact, ObservedRegistration, Source, Verdict, VerifyTrigger};
 use berth_core::{DeviceId, Epoch, EvidenceSource, Hub, Mapping, Status};
 
 use super::Verifier;
@@ -107,11 +107,11 @@ impl Verifier {
             }
             return Ok(());
         };
-        let identity = match registry {
-            Some(hub) => azure.identity(hub, &query.device, Priority::Charged).await?,
-            None => ObservedIdentity::Unknown,
+        let fact = match registry {
+            Some(hub) => azure.registry_fact(hub, &query.device, Priority::Charged).await?,
+            None => HubFact::Exempt,
         };
-        self.confirm_placement(query, &record.state, identity).await.map(drop)
+        self.confirm_placement(query, &record.state, fact).await.map(drop)
     }
 
     /// Stores the status of a placed device. `registration` must name its mapped hub.
@@ -119,10 +119,13 @@ impl Verifier {
         &self,
         query: &DeviceQuery,
         registration: &ObservedRegistration,
-        identity: ObservedIdentity,
+        fact: HubFact,
     ) -> QueryResult<Verification> {
-        let mut identities = Identities::from_iter(query.mapping.hub.map(|hub| (hub, identity)));
-        let (verdict, _) = self.judge_with(query, registration, &mut identities).await?;
+        let mut evidence = Evidence::default();
+        if let Some(hub) = query.mapping.hub {
+            evidence.add_hub(hub, Source::Registry, fact);
+        }
+        let (verdict, _) = self.judge_with(query, registration, &mut evidence).await?;
         let verification = match verdict {
             _ if !self.term.is_current() => return Err(QueryError::superseded()),
             Verdict::Write(assign) => self.repair(query, *assign).await?,

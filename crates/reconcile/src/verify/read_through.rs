@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use berth_core::reconcile::{
-    DRIFT_TTL_MS, Drift, DriftClass, DriftSide, Identities, JudgeInput, NEGATIVE_TTL_MS, NoHubReason,
-    ObservedRegistration, Verdict, VerifyTrigger,
+    DRIFT_TTL_MS, Drift, DriftClass, DriftSide, Evidence, Identities, JudgeInput, NEGATIVE_TTL_MS,
+    NoHubReason, ObservedRegistration, Verdict, VerifyTrigger,
 };
 use berth_core::{Command, DeviceId, RegistrationId, Rejection, Scope, ScopeNo, Timestamp};
 use berth_proto::convert::{absence_message, drift_message};
@@ -197,7 +197,7 @@ impl Verifier {
             now: Timestamp(self.term.clock.now_ms()),
         };
         let (verdict, _) =
-            self.judge_with_hubs(search.snapshot.topology(), case, &mut Identities::new()).await?;
+            self.judge_with_hubs(search.snapshot.topology(), case, &mut Evidence::default()).await?;
         if !self.term.is_current() {
             return Err(QueryError::superseded());
         }

@@ -9,7 +9,7 @@ use berth_proto::v1::NegativeKind;
 use futures_util::future::BoxFuture;
 
 use super::Verifier;
-use super::absence::seen_at;
+use super::check::seen_at;
 use crate::outcome::{FailureCause, Finding, RETRY_DELAY};
 
 /// This is shorter than a report's wait, because the mapping is a valid fallback.

@@ -13,7 +13,7 @@ use berth_core::reconcile::{DpsReading, VerifyTrigger};
 use berth_core::{DeviceId, Epoch, Mapping, Status};
 
 use super::Verifier;
-use super::absence::Check;
+use super::check::Check;
 use super::group_listing::GroupListings;
 use crate::azure::gate::{DPS_OPERATIONS, Priority};
 use crate::node::budget::Reporter;
@@ -151,26 +151,25 @@ impl Verifier {
 
     /// Queues the repeat of a check that could not decide, or cancels the one that this check has made needless.
     pub(super) fn schedule_repeat(&self, device: &DeviceId, check: &Check, verification: &Verification) {
-        let readings = &check.readings;
         // A migration repeats its own polls. A check with a failed reading has decided nothing, so it must not cancel a
         // queued repeat.
         if !check.trigger.is_full_check() || verification.failed_read().is_some() {
             return;
         }
-        let lag_left = lag_left(readings.first_miss_ms, self.term.clock.now_ms());
+        let lag_left = lag_left(check.first_miss_ms, self.term.clock.now_ms());
         if verification.awaits_proof {
             return self.queue_repeat(device, check.trigger, Some(lag_left));
         }
         let Ok(Some(mapping)) = self.term.mapping(device) else { return };
+        let snapshot = self.term.directory.newest();
+        let readings = check.readings(snapshot.topology(), &mapping);
         // DPS deletes a moving device's old identity before it shows the new hub. A single report or event within that
         // lag would leave the old hub in the mapping. A sweep meets the same absent devices daily, and repeats only to
         // retire one.
-        let may_have_just_moved = check.trigger.may_follow_change()
-            && mapping.status == Status::Assigned
-            && readings.dps == DpsReading::Recorded
-            && !readings.outlasts_lag();
+        let may_have_just_moved =
+            check.trigger.may_follow_change() && mapping.status == Status::Assigned && readings.awaits_dps();
         // A migration polls its own members.
-        let is_polled = MoveState::pending(self.term.directory.newest().migrations(), &mapping).is_some();
+        let is_polled = MoveState::pending(snapshot.migrations(), &mapping).is_some();
         if readings.dps == DpsReading::Assigning && !is_polled {
             self.queue_repeat(device, check.trigger, None);
         } else if may_have_just_moved && !is_polled {

@@ -1,19 +1,18 @@
 //! Reads the mapped hub of a reported device. A registry's budget is small, so readings that can change a mapping go first.
 
-use berth_core::reconcile::{HubReading, ObservedIdentity, Presence};
-use berth_core::{DeviceId, Hub, Mapping, Status};
+use berth_core::reconcile::{HubFact, ObservedIdentity, Presence, Source};
+use berth_core::{DeviceId, Hub, Mapping};
 
 use super::Verifier;
-use super::absence::Check;
+use super::check::Check;
 use super::hub_search::unread_hub;
 use super::priority::report_rank;
 use crate::azure::gate::Priority;
-use crate::azure::hubs::presence_in;
 use crate::node::budget::{ReportRank, Reporter};
 use crate::outcome::QueryResult;
 
 impl Verifier {
-    /// Reads the registry. The identity is unknown if the hub has no credential, or is offline and fails.
+    /// Reads the registry. The hub is exempt if it has no credential, or is offline and fails.
     ///
     /// The app's report then counts as the hub's reading.
     pub(super) async fn read_reported_hub(
@@ -21,9 +20,9 @@ impl Verifier {
         hub: &Hub,
         device: &DeviceId,
         mapping: &Mapping,
-    ) -> QueryResult<ObservedIdentity> {
+    ) -> QueryResult<(Source, HubFact)> {
         if !self.term.azure.has_credential(hub) {
-            return Ok(ObservedIdentity::Unknown);
+            return Ok((Source::Registry, HubFact::Exempt));
         }
         let snapshot = self.term.directory.newest();
         let is_repeat = mapping.member.is_none() && self.term.absences.has_registry_miss(device, hub.no);
@@ -34,25 +33,26 @@ impl Verifier {
         let rank = if is_repeat || is_proven { ReportRank::Last } else { report_rank(&snapshot, mapping) };
         match self.read_registry(hub, device, rank).await {
             Err(error) if is_repeat && error.cause.is_budget_spent() => {
-                self.reuse_miss(hub, device, is_proven).await.ok_or(error)
+                let holds = self.miss_holds(hub, device, is_proven).await;
+                if holds { Ok((Source::EarlierCheck, HubFact::Lacks)) } else { Err(error) }
             }
             Err(error) if error.is_from_azure && snapshot.topology().is_offline(hub) => {
-                Ok(ObservedIdentity::Unknown)
+                Ok((Source::Registry, HubFact::Exempt))
             }
-            result => result,
+            result => Ok((Source::Registry, result?)),
         }
     }
 
-    /// Lets a recent miss stand in for a read of the registry whose budget is spent. Returns `None` if a twin refutes it.
+    /// Returns true if a recent miss may stand in for a read of the registry whose budget is spent. A twin refutes it.
     ///
     /// A hub can show a new identity late. Unless the absence is proven already, the earlier miss must not count as both
     /// readings, or a device that has just arrived would get a final "not found".
-    async fn reuse_miss(&self, hub: &Hub, device: &DeviceId, is_proven: bool) -> Option<ObservedIdentity> {
+    async fn miss_holds(&self, hub: &Hub, device: &DeviceId, is_proven: bool) -> bool {
         if !is_proven && let Ok(Some(_)) = self.term.azure.twin(hub, device, Priority::Immediate).await {
             self.term.absences.forget(device);
-            return None;
+            return false;
         }
-        Some(ObservedIdentity::Missing)
+        true
     }
 
     /// Reads a device without DPS, and adds the result to `check`. A failure of the hub does not end that check.
@@ -64,61 +64,53 @@ impl Verifier {
         check: &mut Check,
     ) -> QueryResult<Presence> {
         let azure = &self.term.azure;
-        // The app's report counts as the hub's reading, unless a read below succeeds or fails.
-        check.readings.mapped_hub = HubReading::Exempt;
         // A burst of reports would fail on the registry's small budget, so the twin answers if it can. But only the
         // registry can justify a change of hub, so it is read for a member, and for a device whose record some scope has
         // shown.
         let may_move =
             mapping.member.is_some() || self.term.absences.kept_registration(device, mapping.epoch).is_some();
-        if !may_move && let Ok(twin) = azure.twin(hub, device, Priority::Immediate).await {
-            match twin.as_ref().map(presence_in) {
-                None => return Ok(self.confirm_missing_twin(hub, device, check).await),
-                Some(presence) if presence.status() == Some(Status::Disabled) => return Ok(presence),
+        if !may_move && let Ok(twin) = azure.twin_fact(hub, device, Priority::Immediate).await {
+            check.evidence.add_hub(hub.no, Source::Twin, twin);
+            match twin.identity() {
+                ObservedIdentity::Missing => return Ok(self.confirm_missing_twin(hub, device, check).await),
+                ObservedIdentity::Disabled => return Ok(twin.presence()),
                 // A twin may not show that its identity is disabled.
-                Some(_) => {}
+                _ => {}
             }
         }
-        let identity = match self.read_reported_hub(hub, device, mapping).await {
+        let (source, fact) = match self.read_reported_hub(hub, device, mapping).await {
             Err(error) if error.is_from_azure => {
-                check.add_failed_mapped_hub(unread_hub(hub, error));
-                ObservedIdentity::Unknown
+                check.describe_failure(unread_hub(hub, error));
+                (Source::Registry, HubFact::Failed)
             }
-            identity => identity?,
+            answer => answer?,
         };
-        if identity == ObservedIdentity::Missing {
-            check.readings.mapped_hub = HubReading::Absent;
-        }
-        check.identities.insert(hub.no, identity);
+        check.evidence.add_hub(hub.no, source, fact);
         Ok(azure
-            .presence_of(identity, hub, device, Priority::Report(ReportRank::First(Reporter::Fleet)))
-            .await)
+            .with_reason(fact, hub, device, Priority::Report(ReportRank::First(Reporter::Fleet)))
+            .await
+            .presence())
     }
 
     /// A device without a twin cannot work at this hub, which is enough for the app's answer.
     /// Only the registry shows whether it has left or is revoked, and it is read only on leftover budget.
     async fn confirm_missing_twin(&self, hub: &Hub, device: &DeviceId, check: &mut Check) -> Presence {
-        check.readings.mapped_hub = HubReading::Absent;
-        let identity = if self.term.absences.has_registry_miss(device, hub.no) {
-            Ok(ObservedIdentity::Missing)
-        } else {
-            self.read_registry(hub, device, ReportRank::Last).await
+        if self.term.absences.has_registry_miss(device, hub.no) {
+            check.evidence.add_hub(hub.no, Source::EarlierCheck, HubFact::Lacks);
+            return HubFact::Lacks.presence();
+        }
+        let Ok(fact) = self.read_registry(hub, device, ReportRank::Last).await else {
+            return Presence::Unread;
         };
-        let Ok(identity) = identity else { return Presence::Unread };
-        check.identities.insert(hub.no, identity);
-        self.term.azure.presence_of(identity, hub, device, Priority::Report(ReportRank::Last)).await
+        check.evidence.add_hub(hub.no, Source::Registry, fact);
+        self.term.azure.with_reason(fact, hub, device, Priority::Report(ReportRank::Last)).await.presence()
     }
 
-    async fn read_registry(
-        &self,
-        hub: &Hub,
-        device: &DeviceId,
-        rank: ReportRank,
-    ) -> QueryResult<ObservedIdentity> {
-        let identity = self.term.azure.identity(hub, device, Priority::Report(rank)).await?;
-        if identity == ObservedIdentity::Missing {
+    async fn read_registry(&self, hub: &Hub, device: &DeviceId, rank: ReportRank) -> QueryResult<HubFact> {
+        let fact = self.term.azure.registry_fact(hub, device, Priority::Report(rank)).await?;
+        if fact == HubFact::Lacks {
             self.term.absences.put_registry_miss(device, hub.no);
         }
-        Ok(identity)
+        Ok(fact)
     }
 }

@@ -2,14 +2,12 @@
 
 use std::time::Duration;
 
-use berth_core::reconcile::{
-    DRIFT_TTL_MS, DpsReading, DriftSide, Identities, ObservedIdentity, ObservedRegistration,
-};
+use berth_core::reconcile::{DRIFT_TTL_MS, DriftSide, HubFact, ObservedRegistration, ScopeFact, Source};
 use berth_core::{DeviceId, Mapping, RegistrationId, Scope};
 use tokio::time::Instant;
 
 use super::Verifier;
-use super::absence::Check;
+use super::check::Check;
 use super::scopes::Candidate;
 use crate::azure::gate::Priority;
 use crate::ids::DeviceQuery;
@@ -56,13 +54,13 @@ impl Verifier {
                 if scope.credential_ref.is_empty() {
                     continue;
                 }
-                check.unread_scope_hubs.extend(scope.linked_hubs.iter().copied());
+                check.evidence.add_unread_scope(scope.linked_hubs.iter().copied());
                 if self.is_required(scope, mapping) {
                     check.add_failed_scope(error);
                 }
             }
         }
-        check.readings.dps = check.readings.dps.max(DpsReading::Exempt);
+        check.evidence.add_scope(ScopeFact::NoneLeft);
         Ok(None)
     }
 
@@ -78,19 +76,16 @@ impl Verifier {
         let is_sweep = query.trigger.is_unattended();
         let deadline =
             self.term.clock.instant() + if is_sweep { SCOPES_WAIT_MAX } else { UNREAD_HUBS_WAIT_MAX };
-        for hub in check.unread_scope_hubs.clone().into_iter().filter_map(|no| topology.hub(no)) {
+        for hub in check.evidence.unread_scope_hubs().into_iter().filter_map(|no| topology.hub(no)) {
             // The mapped hub is known to lack the device. An offline hub may be a standby, with a copy of every identity.
             if query.mapping.hub == Some(hub.no) || topology.is_offline(hub) {
                 continue;
             }
-            let read = self.term.azure.identity(hub, &query.device, Priority::Spare);
+            let read = self.term.azure.registry_fact(hub, &query.device, Priority::Spare);
             match self.term.clock.timeout_at(deadline, read).await {
-                // An entry that an earlier check has listed for this hub no longer counts.
-                Ok(Ok(ObservedIdentity::Missing)) => {
-                    check.unread_scope_hubs.remove(&hub.no);
-                }
-                Ok(Ok(identity)) => {
-                    let status = identity.status();
+                Ok(Ok(HubFact::Lacks)) => check.evidence.add_hub(hub.no, Source::Registry, HubFact::Lacks),
+                Ok(Ok(fact)) => {
+                    let status = fact.identity().status();
                     return Some(DriftSide { hub: status.map(|_| hub.name.clone()), status });
                 }
                 // Both the scope and its hub are down. That outage of another stamp must not hide a deletion, so a
@@ -156,13 +151,13 @@ impl Verifier {
             && is_required
             && self.term.directory.newest().topology().resolve_hub(hub).is_none()
         {
-            check.add_presence(hub);
+            check.evidence.add_named_hub(hub);
         }
 
         let Some(id) = &id else { return Ok(None) };
-        let identities = only_mapped_hub(check.identities.clone(), mapping);
+        let evidence = check.evidence.for_other_scope(mapping);
         let candidate = Candidate { scope, id, is_new: false };
-        let found = self.compare_record((device, mapping), candidate, &record, &identities, priority).await;
+        let found = self.compare_record((device, mapping), candidate, &record, evidence, priority).await;
         let found = found.inspect_err(|error| {
             // Following a device without a scope needs the registry, which its reports read only on leftover budget.
             // The kept record shows that the device may have moved, so its next report uses the reports' share.
@@ -175,13 +170,4 @@ impl Verifier {
         }
         Ok((found.finding != Finding::Confirmed).then_some(found))
     }
-}
-
-/// Drops the identities at other hubs than the mapped one, so that the judge of another scope reads them again.
-///
-/// The check of the device's own scope stores an identity as missing if another scope explains it. With that reading,
-/// the other scope's record would look like the leftover of a test, and the mapping would not follow it.
-fn only_mapped_hub(mut identities: Identities, mapping: &Mapping) -> Identities {
-    identities.retain(|hub, _| mapping.hub == Some(*hub));
-    identities
 }

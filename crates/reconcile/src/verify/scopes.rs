@@ -1,8 +1,8 @@
 //! Looks for a mapped device in the scopes that its mapping does not name.
 
 use berth_core::reconcile::{
-    DRIFT_TTL_MS, Drift, DriftSide, Identities, JudgeInput, ObservedIdentity, ObservedRegistration,
-    OtherScope, Verdict, VerifyTrigger, judge_other_scope,
+    DRIFT_TTL_MS, Drift, DriftSide, Evidence, HubFact, Identities, JudgeInput, ObservedRegistration,
+    OtherScope, Source, Verdict, VerifyTrigger, judge_other_scope, last_assignment,
 };
 use berth_core::{
     Command, DeviceId, HubNo, Learn, Mapping, RegistrationId, Rejection, Scope, Timestamp, Topology,
@@ -10,7 +10,6 @@ use berth_core::{
 
 use super::Verifier;
 use super::device::{VERIFY_WAIT_MAX, drift_class};
-use crate::azure::api::RegistrationRecord;
 use crate::azure::gate::Priority;
 use crate::node::directory::{directory_side, dps_address};
 use crate::outcome::{FailureCause, Finding, QueryError, QueryResult, Verification};
@@ -36,7 +35,7 @@ impl Verifier {
         let mapping = self.term.mapping(device)?.filter(|mapping| mapping.scope != Some(candidate.scope.no));
         let mapping = mapping.ok_or_else(QueryError::superseded)?;
         let record = self.read_record(device, candidate.scope, candidate.id, priority).await?;
-        self.compare_record((device, &mapping), candidate, &record, &Identities::new(), priority).await
+        self.compare_record((device, &mapping), candidate, &record, Evidence::default(), priority).await
     }
 
     /// Reads a registration record in another scope, as [`last_assignment`] interprets it.
@@ -48,16 +47,20 @@ impl Verifier {
         priority: Priority,
     ) -> QueryResult<ObservedRegistration> {
         let record = self.term.azure.registration_record(scope, id, priority).await?;
-        Ok(last_assignment(record, device))
+        // The record of another device with the same registration ID is none of this one.
+        let Some(record) = record.filter(|record| record.belongs_to(device)) else {
+            return Ok(ObservedRegistration::NotEnrolled);
+        };
+        Ok(last_assignment(record.state.clone(), record.recorded_hub(), device))
     }
 
-    /// Judges the record of a candidate, and applies the verdict. It does not read the known `identities` again.
+    /// Judges the record of a candidate, and applies the verdict. It does not read again what the `evidence` has.
     pub(super) async fn compare_record(
         &self,
         (device, mapping): (&DeviceId, &Mapping),
         candidate: Candidate<'_>,
         record: &ObservedRegistration,
-        identities: &Identities,
+        evidence: Evidence,
         priority: Priority,
     ) -> QueryResult<Verification> {
         let Candidate { scope, id, is_new } = candidate;
@@ -75,7 +78,7 @@ impl Verifier {
             mapping: Some(mapping),
             move_kind: None,
             registration: record,
-            identities,
+            identities: &Identities::new(),
             trigger: VerifyTrigger::Background,
             absent_ms: 0,
             now: Timestamp(self.term.clock.now_ms()),
@@ -89,7 +92,7 @@ impl Verifier {
         {
             other.is_connected = self.term.azure.is_connected(hub, device).await;
         }
-        let assign = match self.judge_candidate(snapshot.topology(), case, other, priority).await? {
+        let assign = match self.judge_candidate(snapshot.topology(), case, other, evidence, priority).await? {
             Verdict::Write(assign) => *assign,
             Verdict::Drift(drift) => return Ok(self.record_other_scope(device, candidate, Some(drift))),
             _ => return Ok(self.record_other_scope(device, candidate, None)),
@@ -127,15 +130,24 @@ impl Verifier {
         topology: &Topology,
         case: JudgeInput<'_>,
         other: OtherScope<'_>,
+        mut evidence: Evidence,
         priority: Priority,
     ) -> QueryResult<Verdict> {
-        let mut identities = case.identities.clone();
         loop {
-            let verdict = judge_other_scope(topology, &JudgeInput { identities: &identities, ..case }, other);
+            let verdict = judge_other_scope(
+                topology,
+                &JudgeInput { identities: &evidence.identities(), ..case },
+                other,
+            );
             let Verdict::QueryIdentity(no) = verdict else { return Ok(verdict) };
             let hub = topology.hub(no).ok_or_else(QueryError::superseded)?;
-            let identity = unknown_if_hub_fails(self.term.azure.identity(hub, case.device, priority).await)?;
-            identities.insert(no, identity);
+            let fact = match self.term.azure.registry_fact(hub, case.device, priority).await {
+                // A device whose mapped hub cannot be read may still work there, so it keeps its mapping. The newer
+                // registration is then listed as drift instead of failing the check.
+                Err(error) if error.is_from_azure => HubFact::Failed,
+                fact => fact?,
+            };
+            evidence.add_hub(no, Source::Registry, fact);
         }
     }
 
@@ -299,26 +311,4 @@ impl Verifier {
         .await
         .into_result()
     }
-}
-
-/// Returns where another scope has last sent the device. The record of another device with the same ID counts as none.
-///
-/// A failed registration leaves the device at the hub of its previous one, which the record still names. The judge
-/// of other scopes considers only assignments, and would miss a device that works there.
-fn last_assignment(record: Option<RegistrationRecord>, device: &DeviceId) -> ObservedRegistration {
-    let Some(record) = record.filter(|record| record.belongs_to(device)) else {
-        return ObservedRegistration::NotEnrolled;
-    };
-    if let ObservedRegistration::Failed { updated, .. } = record.state
-        && let Some(hub) = record.recorded_hub()
-    {
-        return ObservedRegistration::Assigned { hub, device: device.clone(), updated };
-    }
-    record.state
-}
-
-/// Lets the judge of another scope decide without a hub that fails. A device whose mapped hub cannot be read may
-/// still work there, so it keeps its mapping. The newer registration is listed as drift instead of failing the check.
-fn unknown_if_hub_fails(identity: QueryResult<ObservedIdentity>) -> QueryResult<ObservedIdentity> {
-    identity.or_else(|error| if error.is_from_azure { Ok(ObservedIdentity::Unknown) } else { Err(error) })
 }

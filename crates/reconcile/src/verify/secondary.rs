@@ -37,8 +37,9 @@ impl Verifier {
             }
             _ => return Ok(self.term.drifts.update(device, aspect, None, None)),
         };
-        let (identity, is_connected) = self.term.azure.identity_and_connection(hub, device, priority).await?;
-        let status = identity.status();
+        let fact = self.term.azure.registry_fact(hub, device, priority).await?;
+        let status = fact.identity().status();
+        let is_connected = fact.is_connected();
         let is_at_mapped_hub = class == DriftClass::Duplicate;
         // The advice for a duplicate is to delete it, so any doubt makes the entry pending. Another scope may have
         // registered the device here since, or cannot be read. Or the identity is connected: an operator has changed the

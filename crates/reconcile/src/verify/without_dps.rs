@@ -3,15 +3,16 @@
 use std::collections::BTreeMap;
 
 use berth_core::reconcile::{
-    CONFIRMED_TTL_MS, DRIFT_TTL_MS, Drift, DriftClass, DriftSide, HubReading, Movement, NEGATIVE_TTL_MS,
-    NoHubReason, Presence, VerifyTrigger, expected_move, locate,
+    CONFIRMED_TTL_MS, DRIFT_TTL_MS, Drift, DriftClass, DriftSide, Evidence, HubFact, HubReading, HubSearch,
+    Movement, NEGATIVE_TTL_MS, NoHubReason, Presence, Source, VerifyTrigger, expected_move, locate,
+    locate_beside,
 };
 use berth_core::{DeviceId, Hub, Mapping, Status};
 use berth_store::machine::Snapshot;
 
 use super::Verifier;
-use super::absence::{Check, membership};
-use super::hub_search::Presences;
+use super::absence::membership;
+use super::check::Check;
 use super::priority::priority_of;
 use crate::azure::gate::Priority;
 use crate::node::directory::directory_side;
@@ -62,12 +63,16 @@ impl Verifier {
             }
             Ok(presence)
         } else {
-            self.term.azure.presence(hub, device, priority).await
+            self.read_confirmed_twin(hub, device, priority).await.map(HubFact::presence)
         };
         check.hub_read_ms = self.term.clock.now_ms();
         let expected = expected_move(snapshot.migrations(), mapping);
-        let presence = mapped_hub_presence(at_hub.clone(), expected.is_some(), topology.is_offline(hub))?;
-        let mut presences = Presences::from([(hub.no, presence)]);
+        let presence = match at_hub.clone() {
+            // An offline hub is expected to fail. That must not end the check, because the device can have left it.
+            Err(_) if topology.is_offline(hub) => Presence::Unread,
+            presence => presence?,
+        };
+        let locate = |evidence: &Evidence| locate_beside(evidence, (hub.no, presence), expected.is_some());
 
         // Two tenants can share an ID, so a mapping follows by itself only to the destination of its migration.
         // An offline destination may be a standby, whose copy shows no move. A report also skips a destination without
@@ -77,8 +82,9 @@ impl Verifier {
             && let Some(member) = mapping.member
             && (!is_report || self.term.azure.has_credential(destination))
         {
-            presences.insert(no, self.term.azure.presence(destination, device, priority).await?);
-            if locate(&presences) == Some(no) {
+            let fact = self.read_confirmed_twin(destination, device, priority).await?;
+            check.evidence.add_hub(no, Source::Twin, fact);
+            if locate(&check.evidence) == Some(no) {
                 return self
                     .record_move(member.migration, (device, mapping.epoch), event, trigger.evidence())
                     .await;
@@ -98,19 +104,21 @@ impl Verifier {
                 // A scope names another hub, but the mapping cannot follow while its own hub is unread. An answer with
                 // that drift would keep a gateway from searching the hubs itself, so the device counts only as seen
                 // elsewhere.
-                Some(other) if is_report && check.readings.mapped_hub != HubReading::Absent => {
-                    check.add_presence(other)
+                Some(other) if is_report && check.evidence.mapped_hub(mapping) != HubReading::Absent => {
+                    check.evidence.add_named_hub(other)
                 }
                 _ => return Ok(found),
             }
         }
         // A disabled mapping never follows a copy, so no other hub needs to be read.
         if mapping.status == Status::Disabled {
-            check.exempt_other_hubs();
+            check.evidence.end_search(HubSearch::Needless);
         } else {
-            self.search_hubs(topology, device, &mut presences, check).await?;
+            let others =
+                topology.hubs().filter(|other| other.no != hub.no && check.evidence.twin(other.no).is_none());
+            self.search_for_proof(topology, device, Vec::from_iter(others), check).await?;
         }
-        let location = locate(&presences);
+        let location = locate(&check.evidence);
         let other_hub = location.filter(|no| *no != hub.no).and_then(|no| topology.hub(no));
         // The device uses another hub, although its old identity remains. A scope may have sent it there. That record
         // takes precedence, because an adoption must store the scope too.
@@ -156,9 +164,8 @@ impl Verifier {
             // A cut-over has switched the mapping, and the device may not have been reconfigured yet. Its absence from
             // the new hub must not become a final "not found".
             let is_expected = mapping.member.is_some() && mapping.is_switched();
-            check.readings.movement = if is_expected { Movement::Expected } else { membership(mapping) };
-            check.add_presences(topology, mapping, &presences);
-            self.conclude_absence(device, mapping, check, verification)
+            let movement = if is_expected { Movement::Expected } else { membership(mapping) };
+            self.conclude_absence(device, mapping, movement, check, verification)
         } else {
             // The identity exists, but is disabled. A hub answers "not found" for that too.
             let drift = verification.finding.drift().cloned();
@@ -206,13 +213,14 @@ impl Verifier {
     /// Lists the identities of a device that neither the directory nor DPS knows. Returns the one that it uses.
     pub async fn search_for_orphan(&self, device: &DeviceId) -> QueryResult<Option<Drift>> {
         let snapshot = self.term.directory.newest();
-        let mut presences = Presences::new();
-        let mut check = Check::new(VerifyTrigger::Reconcile, self.term.clock.now_ms());
-        self.search_hubs(snapshot.topology(), device, &mut presences, &mut check).await?;
+        let topology = snapshot.topology();
+        let mut evidence = Evidence::default();
+        self.search_hubs(topology, device, Vec::from_iter(topology.hubs()), &mut evidence).await?;
+        let presences = evidence.presences();
         let mut orphans = BTreeMap::new();
         for (no, presence) in &presences {
             let aspect = DriftAspect::StrayIdentity(*no);
-            let hub = snapshot.topology().hub(*no).map(|hub| hub.name.clone());
+            let hub = topology.hub(*no).map(|hub| hub.name.clone());
             let theirs = DriftSide { hub, status: presence.status() };
             if theirs.status.is_some() {
                 let drift = Drift { class: DriftClass::Orphan, ours: DriftSide::default(), theirs };
@@ -227,25 +235,6 @@ impl Verifier {
             return Ok(orphans.into_values().next());
         }
         Ok(locate(&presences).and_then(|no| orphans.remove(&no)))
-    }
-}
-
-/// Returns the mapped hub's reading for [`locate`]. With `Unread`, only a connection elsewhere shows a move.
-fn mapped_hub_presence(
-    read: QueryResult<Presence>,
-    may_move: bool,
-    is_offline: bool,
-) -> QueryResult<Presence> {
-    match read {
-        // An operator has revoked the device, and given a status reason. Its enabled copy at another hub must not
-        // count as its new home, or a stolen device would be mapped to an identity that admits it.
-        Ok(Presence::Revoked) => Ok(Presence::Unread),
-        // Only in a handover or its rollback does an operator disable the old identity to move a device.
-        // At any other time, that is a revocation too.
-        Ok(Presence::Disabled) if !may_move => Ok(Presence::Unread),
-        // An offline hub is expected to fail. That must not end the check, because the device can have left it.
-        Err(_) if is_offline => Ok(Presence::Unread),
-        read => read,
     }
 }
 
