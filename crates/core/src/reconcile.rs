@@ -29,13 +29,11 @@ pub use enrollment::{
     EnrollmentVerdict, event_after_restore, judge_enrollment, judge_member_enrollment, judge_removed_member,
     judge_retired_in_group,
 };
-pub use evidence::{
-    Evidence, Explanation, HubFact, HubIdentity, HubSearch, IdentityStatus, ScopeFact, Source,
-};
+pub use evidence::{Evidence, HubFact, HubIdentity, IdentityStatus, Source};
 pub use judge::{judge, judge_connection, judge_group_row};
 pub use scopes::{OtherScope, judge_other_scope, last_assignment};
 pub use trigger::VerifyTrigger;
-pub use without_dps::{Presence, expected_move, locate, locate_beside};
+pub use without_dps::{expected_move, locate, locate_beside};
 
 use crate::migration::MoveKind;
 use crate::{Assign, DeviceId, HubName, HubNo, Mapping, MemberEvent, Scope, Status, Timestamp, Topology};

@@ -4,15 +4,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{DpsReading, HubReading, Identities, ObservedIdentity, ObservedRegistration, Presence, Readings};
-use crate::{HubName, HubNo, Mapping, Timestamp, Topology};
+use super::{DpsReading, HubReading, Identities, ObservedIdentity, ObservedRegistration, Readings};
+use crate::{HubName, HubNo, Mapping, Status, Timestamp, Topology};
 
 /// All that a registry or a twin shows of an identity.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct HubIdentity {
     pub is_connected: bool,
-    /// `None` if the device has never used the identity.
-    pub last_active: Option<Timestamp>,
     pub status: IdentityStatus,
 }
 
@@ -47,51 +45,23 @@ pub enum Source {
     Twin,
 }
 
-/// Why an identity does not show where the device is.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Explanation {
-    /// Another scope has created it.
-    OtherScope,
-    /// It is not connected, and the device may be at an offline source.
-    Leftover,
-    /// The device is retired, and only a move has chosen this hub.
-    RetiredCopy,
-}
-
-/// The result of one question to a scope that the proof of an absence needs.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum ScopeFact {
-    Answered(ObservedRegistration),
-    Failed,
-    /// No further scope must be asked.
-    NoneLeft,
-}
-
-/// Whether the proof of an absence includes the other hubs.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum HubSearch {
-    Needless,
-    Done,
-}
-
 #[derive(Debug, Clone, Default)]
 pub struct Evidence {
     hubs: BTreeMap<HubNo, Vec<(Source, HubFact)>>,
-    explanations: BTreeMap<HubNo, Explanation>,
-    scopes: Vec<ScopeFact>,
+    /// The hubs whose identity is explained by another scope, or is an unused copy.
+    explained: BTreeSet<HubNo>,
+    /// The greatest reading of the scopes that a proof needs.
+    dps: DpsReading,
+    registered: Option<Timestamp>,
+    has_failed_registration: bool,
     /// The hubs at which a record or the drift list has the device, although the mapping does not follow.
     named_hubs: Vec<HubName>,
     /// The linked hubs of the other scopes that could not be read.
     unread_scope_hubs: BTreeSet<HubNo>,
-    search: Option<HubSearch>,
+    is_search_done: bool,
+    is_search_waived: bool,
     follows_miss: bool,
     needs_second_reading: bool,
-}
-
-impl From<Option<HubIdentity>> for HubFact {
-    fn from(answer: Option<HubIdentity>) -> Self {
-        answer.map_or(Self::Lacks, Self::Has)
-    }
 }
 
 impl HubFact {
@@ -107,21 +77,18 @@ impl HubFact {
         }
     }
 
-    pub fn presence(self) -> Presence {
-        match self {
-            Self::Exempt | Self::Failed => Presence::Unread,
-            Self::Lacks => Presence::Missing,
-            Self::Has(identity) => match identity.status {
-                IdentityStatus::Enabled if identity.is_connected => Presence::Connected,
-                IdentityStatus::Enabled | IdentityStatus::Marked => Presence::Enabled,
-                IdentityStatus::Disabled => Presence::Disabled,
-                IdentityStatus::Revoked => Presence::Revoked,
-            },
-        }
+    /// Returns `None` if there may be no identity.
+    pub fn status(self) -> Option<Status> {
+        self.identity().status()
     }
 
+    pub fn is_answer(self) -> bool {
+        matches!(self, Self::Lacks | Self::Has(_))
+    }
+
+    /// Returns true if the identity is enabled and connected.
     pub fn is_connected(self) -> bool {
-        matches!(self, Self::Has(identity) if identity.is_connected)
+        matches!(self, Self::Has(identity) if identity.is_connected && identity.status == IdentityStatus::Enabled)
     }
 }
 
@@ -131,12 +98,22 @@ impl Evidence {
         self.hubs.entry(hub).or_default().push((source, fact));
     }
 
-    pub fn explain(&mut self, hub: HubNo, explanation: Explanation) {
-        self.explanations.entry(hub).or_insert(explanation);
+    pub fn explain(&mut self, hub: HubNo) {
+        self.explained.insert(hub);
     }
 
-    pub fn add_scope(&mut self, fact: ScopeFact) {
-        self.scopes.push(fact);
+    pub fn add_registration(&mut self, registration: &ObservedRegistration) {
+        self.add_scope(match registration {
+            ObservedRegistration::Assigning => DpsReading::Assigning,
+            ObservedRegistration::Assigned { .. } => DpsReading::Recorded,
+            _ => DpsReading::Absent,
+        });
+        self.registered = self.registered.max(registration.updated());
+        self.has_failed_registration |= matches!(registration, ObservedRegistration::Failed { .. });
+    }
+
+    pub fn add_scope(&mut self, reading: DpsReading) {
+        self.dps = self.dps.max(reading);
     }
 
     pub fn add_named_hub(&mut self, hub: &HubName) {
@@ -147,8 +124,13 @@ impl Evidence {
         self.unread_scope_hubs.extend(linked_hubs);
     }
 
-    pub fn end_search(&mut self, search: HubSearch) {
-        self.search.get_or_insert(search);
+    /// Notes that each other hub that the proof needs has been asked.
+    pub fn end_search(&mut self) {
+        self.is_search_done = true;
+    }
+
+    pub fn waive_search(&mut self) {
+        self.is_search_waived = true;
     }
 
     /// Notes that a recent check has missed the device in the registries.
@@ -171,7 +153,7 @@ impl Evidence {
 
     /// Returns the identity for the judge, or `None` if it must ask for it.
     pub fn identity(&self, hub: HubNo) -> Option<ObservedIdentity> {
-        if self.explanations.contains_key(&hub) {
+        if self.explained.contains(&hub) {
             return Some(ObservedIdentity::Missing);
         }
         let fact = self.best(hub, |source, fact| match source {
@@ -192,19 +174,21 @@ impl Evidence {
     }
 
     /// Returns the searched hubs for [`locate`](super::locate), except those that the judge knows to lack the device.
-    pub fn presences(&self) -> BTreeMap<HubNo, Presence> {
+    pub fn twins(&self) -> BTreeMap<HubNo, HubFact> {
         let hubs = self.hubs.keys().filter(|hub| self.identity(**hub) != Some(ObservedIdentity::Missing));
-        hubs.filter_map(|hub| Some((*hub, self.twin(*hub)?.presence()))).collect()
+        hubs.filter_map(|hub| Some((*hub, self.twin(*hub)?))).collect()
     }
 
     /// Returns the facts with which the judge of another scope's record starts.
     ///
-    /// That record is newer than the readings of the other hubs, and may explain an identity there. With those readings,
-    /// it would look like the leftover of a test, and the mapping would not follow it.
+    /// That record can explain an identity at another hub, and can be newer than an absence there. It would otherwise
+    /// look like the leftover of a test, and the mapping would not follow it.
     pub fn for_other_scope(&self, mapping: &Mapping) -> Self {
         let mut evidence = self.clone();
-        evidence.hubs.retain(|hub, _| mapping.hub == Some(*hub));
-        evidence.explanations.retain(|hub, _| mapping.hub == Some(*hub));
+        for (hub, facts) in &mut evidence.hubs {
+            facts.retain(|(_, fact)| mapping.hub == Some(*hub) || matches!(fact, HubFact::Has(_)));
+        }
+        evidence.explained.retain(|hub| mapping.hub == Some(*hub));
         evidence
     }
 
@@ -213,28 +197,13 @@ impl Evidence {
         self.unread_scope_hubs.iter().copied().collect()
     }
 
-    fn registrations(&self) -> impl Iterator<Item = &ObservedRegistration> {
-        self.scopes.iter().filter_map(|fact| match fact {
-            ScopeFact::Answered(registration) => Some(registration),
-            ScopeFact::Failed | ScopeFact::NoneLeft => None,
-        })
-    }
-
     /// Returns the time of the newest registration.
     pub fn registered(&self) -> Option<Timestamp> {
-        self.registrations().filter_map(ObservedRegistration::updated).max()
+        self.registered
     }
 
-    /// Returns what the scopes say about the device's hub.
     pub fn dps(&self) -> DpsReading {
-        let readings = self.scopes.iter().map(|fact| match fact {
-            ScopeFact::Answered(ObservedRegistration::Assigning) => DpsReading::Assigning,
-            ScopeFact::Answered(ObservedRegistration::Assigned { .. }) => DpsReading::Recorded,
-            ScopeFact::Answered(_) => DpsReading::Absent,
-            ScopeFact::Failed => DpsReading::Failed,
-            ScopeFact::NoneLeft => DpsReading::Exempt,
-        });
-        readings.max().unwrap_or_default()
+        self.dps
     }
 
     pub fn mapped_hub(&self, mapping: &Mapping) -> HubReading {
@@ -252,30 +221,20 @@ impl Evidence {
     }
 
     fn other_hubs(&self) -> HubReading {
-        match self.search {
-            None => HubReading::Unread,
-            Some(HubSearch::Needless) => HubReading::Exempt,
-            Some(HubSearch::Done) => {
-                let readings = self.presences().into_values().map(|presence| match presence {
-                    Presence::Unread => HubReading::Failed,
-                    _ => HubReading::Absent,
-                });
-                readings.max().unwrap_or(HubReading::Exempt)
-            }
+        if !self.is_search_done {
+            return if self.is_search_waived { HubReading::Exempt } else { HubReading::Unread };
         }
+        let reading = |fact: HubFact| if fact.is_answer() { HubReading::Absent } else { HubReading::Failed };
+        self.twins().into_values().map(reading).max().unwrap_or(HubReading::Exempt)
     }
 
     /// Returns another hub that has the device.
     pub fn seen_at<'a>(&'a self, topology: &'a Topology, mapping: &Mapping) -> Option<&'a HubName> {
-        let mut found = self.presences();
-        found.retain(|hub, presence| {
+        let mut found = self.twins();
+        found.retain(|hub, fact| {
             // A leftover would otherwise keep apps waiting for a device that was decommissioned.
-            let counts = if mapping.is_retired() {
-                *presence == Presence::Connected
-            } else {
-                presence.status().is_some()
-            };
-            counts && mapping.hub != Some(*hub) && self.search == Some(HubSearch::Done)
+            let counts = if mapping.is_retired() { fact.is_connected() } else { fact.status().is_some() };
+            counts && mapping.hub != Some(*hub) && self.is_search_done
         });
         let searched = found.into_keys().filter_map(|hub| topology.hub(hub)).next_back();
         searched.map(|hub| &hub.name).or(self.named_hubs.last())
@@ -286,10 +245,9 @@ impl Evidence {
         // DPS remembers the hub behind a failed registration, and removes the identity there when the device retries.
         // While DPS still shows the old failure, one reading would answer "not found" for a device that has just
         // registered.
-        let may_retry = mapping.hub.is_some()
-            && self.registrations().any(|record| matches!(record, ObservedRegistration::Failed { .. }));
+        let may_retry = self.has_failed_registration && mapping.hub.is_some();
         Readings {
-            dps: if may_retry { self.dps().max(DpsReading::Recorded) } else { self.dps() },
+            dps: if may_retry { self.dps.max(DpsReading::Recorded) } else { self.dps },
             mapped_hub: self.mapped_hub(mapping),
             other_hubs: self.other_hubs(),
             is_seen_elsewhere: self.seen_at(topology, mapping).is_some(),

@@ -2,45 +2,21 @@
 
 use std::collections::BTreeMap;
 
-use super::Evidence;
+use super::{Evidence, HubFact, IdentityStatus};
 use crate::migration::{Migrations, Mode, MoveKind};
 use crate::{HubNo, Mapping, MemberEvent, Status};
-
-/// The state of a device at one hub.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Presence {
-    Connected,
-    /// The identity is enabled, and the hub shows no connection.
-    Enabled,
-    Disabled,
-    /// The identity is disabled, with a status reason.
-    Revoked,
-    Missing,
-    /// The hub has not answered.
-    Unread,
-}
-
-impl Presence {
-    /// Returns `None` if there may be no identity.
-    pub fn status(self) -> Option<Status> {
-        match self {
-            Self::Connected | Self::Enabled => Some(Status::Assigned),
-            Self::Disabled | Self::Revoked => Some(Status::Disabled),
-            Self::Missing | Self::Unread => None,
-        }
-    }
-}
 
 /// Returns the only hub that shows the device connected, or else the only hub that admits it.
 ///
 /// A connection state can lag by five minutes, so two connections decide nothing.
-pub fn locate(presences: &BTreeMap<HubNo, Presence>) -> Option<HubNo> {
-    let hubs = |wanted| Vec::from_iter(presences.iter().filter(|(_, presence)| **presence == wanted));
-    let mut candidates = hubs(Presence::Connected);
+pub fn locate(facts: &BTreeMap<HubNo, HubFact>) -> Option<HubNo> {
+    let hubs =
+        |is_wanted: fn(HubFact) -> bool| Vec::from_iter(facts.iter().filter(|(_, fact)| is_wanted(**fact)));
+    let mut candidates = hubs(HubFact::is_connected);
     // A device that sleeps or uses HTTPS shows no connection, so the operator disables its old identity after a move. A
     // hub that has not answered may have the identity in use, and a sole enabled one elsewhere may be its copy.
-    if candidates.is_empty() && hubs(Presence::Unread).is_empty() {
-        candidates = hubs(Presence::Enabled);
+    if candidates.is_empty() && facts.values().all(|fact| fact.is_answer()) {
+        candidates = hubs(|fact| fact.status() == Some(Status::Assigned));
     }
     match candidates[..] {
         [(hub, _)] => Some(*hub),
@@ -49,22 +25,15 @@ pub fn locate(presences: &BTreeMap<HubNo, Presence>) -> Option<HubNo> {
 }
 
 /// Like [`locate`], with the mapped hub's own reading. `may_move` says whether an [`expected_move`] exists.
-pub fn locate_beside(
-    evidence: &Evidence,
-    (hub, presence): (HubNo, Presence),
-    may_move: bool,
-) -> Option<HubNo> {
-    let is_revoked = match presence {
-        Presence::Revoked => true,
-        // Only in a handover or its rollback does an operator disable the old identity to move a device.
-        Presence::Disabled => !may_move,
-        _ => false,
-    };
+pub fn locate_beside(evidence: &Evidence, hub: HubNo, fact: HubFact, may_move: bool) -> Option<HubNo> {
+    // Only in a handover or its rollback does an operator disable the old identity to move a device.
+    let is_revoked = matches!(fact, HubFact::Has(identity) if identity.status == IdentityStatus::Revoked)
+        || (fact.status() == Some(Status::Disabled) && !may_move);
     // Only a connection elsewhere then shows a move. An enabled copy must not count as the new home, or a stolen device
     // would be mapped to an identity that admits it.
-    let mut presences = evidence.presences();
-    presences.insert(hub, if is_revoked { Presence::Unread } else { presence });
-    locate(&presences)
+    let mut facts = evidence.twins();
+    facts.insert(hub, fact);
+    locate(&facts).filter(|found| !is_revoked || facts[found].is_connected())
 }
 
 /// Returns the one hub to which a mapping follows its device by itself, with the event that records the move.
@@ -91,24 +60,25 @@ pub fn expected_move(migrations: &Migrations, mapping: &Mapping) -> Option<(HubN
 
 #[cfg(test)]
 mod tests {
-    use super::Presence::{Connected, Disabled, Enabled, Missing, Unread};
+    use super::HubFact::{Failed, Lacks};
     use super::*;
+    use crate::reconcile::HubIdentity;
 
     #[test]
     fn one_connection_or_one_enabled_identity_decides() {
-        for (presences, expected) in [
-            ([Enabled, Connected, Unread], Some(1)),
-            ([Disabled, Missing, Enabled], Some(2)),
-            ([Connected, Connected, Enabled], None),
-            ([Enabled, Enabled, Missing], None),
-            ([Missing, Enabled, Unread], None),
-            ([Missing, Disabled, Missing], None),
+        let has = |status, is_connected| HubFact::Has(HubIdentity { is_connected, status });
+        let connected = has(IdentityStatus::Enabled, true);
+        let enabled = has(IdentityStatus::Enabled, false);
+        let disabled = has(IdentityStatus::Disabled, false);
+        for (facts, expected) in [
+            ([enabled, connected, Failed], Some(1)),
+            ([disabled, Lacks, enabled], Some(2)),
+            ([connected, connected, enabled], None),
+            ([enabled, enabled, Lacks], None),
+            ([Lacks, enabled, Failed], None),
+            ([Lacks, disabled, Lacks], None),
         ] {
-            assert_eq!(
-                locate(&(0..).map(HubNo).zip(presences).collect()),
-                expected.map(HubNo),
-                "{presences:?}"
-            );
+            assert_eq!(locate(&(0..).map(HubNo).zip(facts).collect()), expected.map(HubNo), "{facts:?}");
         }
     }
 }

@@ -6,7 +6,7 @@ use berth_azure::hub::{Configuration, ConnectionState, Identity, Service, Twin};
 use berth_azure::{AzureError, IfMatch, id};
 use berth_core::limits::HUB_PERCENT;
 use berth_core::reconcile::{HubFact, HubIdentity, IdentityStatus, ObservedIdentity};
-use berth_core::{DeviceId, Hub, Timestamp};
+use berth_core::{DeviceId, Hub};
 use serde_json::Value;
 
 use super::Azure;
@@ -16,7 +16,7 @@ use super::errors::{AzureApiError, classify_hub_error, hub_refusal, unless_missi
 use super::gate::{BudgetStatus, Gate, Priority};
 use super::listing::IdentityRow;
 use super::pages::Pages;
-use crate::node::budget::{BudgetKey, Rate, millis};
+use crate::node::budget::{BudgetKey, Rate};
 use crate::outcome::{FailureCause, HubRefusal, QueryError, QueryResult};
 
 const GET_IDENTITY: &str = "get identity";
@@ -83,11 +83,11 @@ impl Azure {
         let gate = self.registry_gate(hub).with_report_share(GET_IDENTITY, 1, priority)?;
         let found =
             gate.call(GET_IDENTITY, priority, || self.access.api.read_identity(&hub.name, &id)).await?;
-        let fact = HubFact::from(found.map(|identity| HubIdentity {
-            is_connected: identity.connection_state == Some(ConnectionState::Connected),
-            last_active: activity(identity.last_activity_time),
-            status: identity_status(identity.is_enabled(), identity.status_reason.as_deref()),
-        }));
+        let Some(found) = found else { return Ok(HubFact::Lacks) };
+        let fact = HubFact::Has(HubIdentity {
+            is_connected: found.connection_state == Some(ConnectionState::Connected),
+            status: identity_status(found.is_enabled(), found.status_reason.as_deref()),
+        });
         // After a restore, no migration may know that this hub has markers.
         if fact.identity() == ObservedIdentity::Marked {
             self.markers.add(hub.no, device);
@@ -112,32 +112,11 @@ impl Azure {
         device: &DeviceId,
         priority: Priority,
     ) -> QueryResult<HubFact> {
-        let found = self.twin(hub, device, priority).await?;
-        Ok(HubFact::from(found.map(|twin| HubIdentity {
+        let Some(twin) = self.twin(hub, device, priority).await? else { return Ok(HubFact::Lacks) };
+        Ok(HubFact::Has(HubIdentity {
             is_connected: twin.connection_state == Some(ConnectionState::Connected),
-            last_active: activity(twin.last_activity_time),
-            status: match identity_status(twin.is_enabled(), twin.status_reason.as_deref()) {
-                IdentityStatus::Marked => IdentityStatus::Revoked,
-                status => status,
-            },
-        })))
-    }
-
-    /// Reads a disabled identity again for its reason, and omits the connection.
-    pub(crate) async fn with_reason(
-        &self,
-        fact: HubFact,
-        hub: &Hub,
-        device: &DeviceId,
-        priority: Priority,
-    ) -> HubFact {
-        let HubFact::Has(mut identity) = fact else { return fact };
-        if fact.identity() == ObservedIdentity::Disabled
-            && !matches!(self.identity_with_keys(hub, device, priority).await, Ok(Some(_)))
-        {
-            identity.status = IdentityStatus::Revoked;
-        }
-        HubFact::Has(HubIdentity { is_connected: false, ..identity })
+            status: identity_status(twin.is_enabled(), twin.status_reason.as_deref()),
+        }))
     }
 
     /// Reads an identity with its keys, for a later write. Returns `None` if the hub does not find the device.
@@ -360,10 +339,6 @@ fn identity_status(is_enabled: bool, reason: Option<&str>) -> IdentityStatus {
         _ if reason.is_none_or(str::is_empty) => IdentityStatus::Disabled,
         _ => IdentityStatus::Revoked,
     }
-}
-
-fn activity(time: Option<berth_azure::Timestamp>) -> Option<Timestamp> {
-    Some(Timestamp(millis(time?.since_unix()?)))
 }
 
 fn azure_id(device: &DeviceId) -> QueryResult<id::DeviceId> {

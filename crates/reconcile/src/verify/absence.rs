@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use berth_core::member_check::MoveState;
 use berth_core::reconcile::{
-    ASSIGNING_TTL_MS, Conclusion, DpsReading, Drift, DriftClass, HubReading, HubSearch, Movement,
-    NoHubReason, ObservedIdentity, Readings, conclude,
+    ASSIGNING_TTL_MS, Conclusion, DpsReading, Drift, DriftClass, HubReading, Movement, NoHubReason,
+    ObservedIdentity, Readings, conclude,
 };
 use berth_core::{DeviceId, Epoch, EvidenceSource, Mapping, Status};
 use berth_proto::follow::MOVE_GRACE_PERIOD;
@@ -43,7 +43,7 @@ impl Verifier {
             || movement == Movement::Expected
             || query.trigger.may_retire()
         {
-            check.evidence.end_search(HubSearch::Needless);
+            check.evidence.waive_search();
             return Ok(self.conclude_absence(device, mapping, movement, check, verification));
         }
         // A script can delete the record and the identity to move a device. DPS then shows the new registration late, so

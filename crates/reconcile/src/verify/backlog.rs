@@ -122,7 +122,7 @@ impl Verifier {
         if sign == MoveSign::Outage && state.updated() < Some(query.mapping.evidence.at) {
             return Ok(RecordCheck::Kept);
         }
-        check.add_registration(&state);
+        check.evidence.add_registration(&state);
         let verification =
             self.apply_registration(&query, state, priority, &mut check).await?.into_result()?;
         Ok(if verification.finding == Finding::Changed { RecordCheck::Repaired } else { RecordCheck::Kept })

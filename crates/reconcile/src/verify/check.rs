@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use berth_core::reconcile::{Conclusion, Evidence, ObservedRegistration, Readings, ScopeFact, VerifyTrigger};
+use berth_core::reconcile::{Conclusion, DpsReading, Evidence, Readings, VerifyTrigger};
 use berth_core::{HubName, Mapping, Topology};
 
 use crate::outcome::{FailureCause, QueryError, TOO_EARLY};
@@ -38,12 +38,8 @@ impl Check {
         }
     }
 
-    pub(super) fn add_registration(&mut self, registration: &ObservedRegistration) {
-        self.evidence.add_scope(ScopeFact::Answered(registration.clone()));
-    }
-
     pub(super) fn add_failed_scope(&mut self, error: QueryError) {
-        self.evidence.add_scope(ScopeFact::Failed);
+        self.evidence.add_scope(DpsReading::Failed);
         if error.cause == FailureCause::NoDpsAccess {
             self.failure_ttl = REFUSED_TTL;
         }

@@ -1,8 +1,8 @@
 //! Checks which copy of an identity is connected, if DPS has no record of the device.
 
 use berth_core::reconcile::{
-    Drift, DriftClass, DriftSide, Evidence, JudgeInput, ObservedIdentity, ObservedRegistration, Presence,
-    Verdict, VerifyTrigger, judge_connection, locate,
+    Drift, DriftClass, DriftSide, Evidence, JudgeInput, ObservedIdentity, ObservedRegistration, Verdict,
+    VerifyTrigger, judge_connection, locate,
 };
 use berth_core::{DeviceId, Epoch, HubNo, Status};
 
@@ -33,17 +33,16 @@ impl Verifier {
             None => !query.trigger.trusts_dps(),
         };
         self.search_linked_hubs(query, is_wanted, evidence).await?;
-        let mut presences = evidence.presences();
-        presences.retain(|hub, _| is_wanted(*hub));
+        let mut twins = evidence.twins();
+        twins.retain(|hub, _| is_wanted(*hub));
         // Without a record, only a connection shows that the device uses a copy. If that hub has not answered, the check
         // fails. Otherwise it could retire a device that works.
-        if presences.iter().any(|(hub, presence)| *presence == Presence::Unread && has_copy(hub)) {
+        if twins.iter().any(|(hub, twin)| !twin.is_answer() && has_copy(hub)) {
             return Err(QueryError::temporary(
                 "a hub has the identity, but has not shown whether it is connected",
             ));
         }
-        let connected =
-            Vec::from_iter(presences.iter().filter(|(_, presence)| **presence == Presence::Connected));
+        let connected = Vec::from_iter(twins.iter().filter(|(_, twin)| twin.is_connected()));
         let [(hub, _)] = connected[..] else { return Ok(None) };
         Ok(topology.hub(*hub).and_then(|hub| judge_connection(topology, &case, hub)))
     }
@@ -58,7 +57,7 @@ impl Verifier {
         }
         let mut evidence = Evidence::default();
         self.search_linked_hubs(&query, |_| true, &mut evidence).await?;
-        let hub = locate(&evidence.presences()).and_then(|no| query.snapshot.topology().hub(no));
+        let hub = locate(&evidence.twins()).and_then(|no| query.snapshot.topology().hub(no));
         Ok(hub.map(|hub| Drift {
             class: DriftClass::Pending,
             ours: directory_side(&query.snapshot, &query.mapping),

@@ -317,7 +317,7 @@ impl Verifier {
             self.ids.read_registration(&query.scope, device, Some(&query.registration), priority).await?;
         self.term.absences.note_registration(device, mapping.epoch, &registration);
         self.term.note_record(device, mapping.epoch, &registration);
-        check.add_registration(&registration);
+        check.evidence.add_registration(&registration);
         Ok(registration)
     }
 

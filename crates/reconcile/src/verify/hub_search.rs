@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use berth_core::reconcile::{Evidence, HubFact, HubSearch, Source};
+use berth_core::reconcile::{Evidence, HubFact, Source};
 use berth_core::{DeviceId, Hub, Topology};
 use futures_util::future::join_all;
 
@@ -22,11 +22,6 @@ impl Verifier {
         topology.is_offline(hub) || !self.term.azure.has_credential(hub)
     }
 
-    /// Returns the fact of a hub that has not answered.
-    pub(super) fn unanswered(&self, topology: &Topology, hub: &Hub) -> HubFact {
-        if self.is_exempt(topology, hub) { HubFact::Exempt } else { HubFact::Failed }
-    }
-
     /// Like [`Self::search_hubs`], as the last reading of a proof of absence.
     pub(super) async fn search_for_proof(
         &self,
@@ -38,11 +33,11 @@ impl Verifier {
         if let Some(failure) = self.search_hubs(topology, device, hubs, &mut check.evidence).await? {
             check.describe_failure(failure);
         }
-        check.evidence.end_search(HubSearch::Done);
+        check.evidence.end_search();
         Ok(())
     }
 
-    /// Reads those of `hubs` that are not exempt, on spare budget. Returns the first failure.
+    /// Reads those of `hubs` that are not exempt and have not answered a search yet, on spare budget. Returns the first failure.
     pub(super) async fn search_hubs(
         &self,
         topology: &Topology,
@@ -50,7 +45,9 @@ impl Verifier {
         mut hubs: Vec<&Hub>,
         evidence: &mut Evidence,
     ) -> QueryResult<Option<QueryError>> {
-        hubs.retain(|hub| !self.is_exempt(topology, hub));
+        hubs.retain(|hub| {
+            !self.is_exempt(topology, hub) && !evidence.twin(hub.no).is_some_and(HubFact::is_answer)
+        });
         let results = join_all(hubs.iter().map(|hub| self.search_hub(hub, device))).await;
         let mut failure = None;
         for (hub, result) in hubs.into_iter().zip(results) {
@@ -85,7 +82,7 @@ impl Verifier {
     ) -> QueryResult<HubFact> {
         match self.term.azure.twin_fact(hub, device, priority).await {
             Err(error) if error.cause.is_closed_hub() => {
-                self.read_in_place_of_twin(hub, device, priority).await
+                self.term.azure.registry_fact(hub, device, priority).await
             }
             result => result,
         }
@@ -101,18 +98,8 @@ impl Verifier {
         match self.term.azure.twin_fact(hub, device, priority).await {
             Ok(fact @ HubFact::Has(_)) => Ok(fact),
             Err(error) if !error.cause.is_closed_hub() => Err(error),
-            _ => self.read_in_place_of_twin(hub, device, priority).await,
+            _ => self.term.azure.registry_fact(hub, device, priority).await,
         }
-    }
-
-    async fn read_in_place_of_twin(
-        &self,
-        hub: &Hub,
-        device: &DeviceId,
-        priority: Priority,
-    ) -> QueryResult<HubFact> {
-        let fact = self.term.azure.registry_fact(hub, device, priority).await?;
-        Ok(self.term.azure.with_reason(fact, hub, device, priority).await)
     }
 
     fn is_listed_at(&self, hub: &Hub, device: &DeviceId) -> bool {

@@ -2,8 +2,8 @@
 
 use berth_core::migration::MoveKind;
 use berth_core::reconcile::{
-    DriftClass, Evidence, Explanation, HubFact, Identities, JudgeInput, ObservedIdentity,
-    ObservedRegistration, Source, Verdict, judge,
+    DriftClass, Evidence, HubFact, Identities, JudgeInput, ObservedIdentity, ObservedRegistration, Source,
+    Verdict, judge,
 };
 use berth_core::{Hub, HubNo, Mapping, RepairRule, Scope, Status, Timestamp, Topology};
 
@@ -80,7 +80,7 @@ impl Verifier {
         if is_retired_copy(query, registration, proof)
             && let Some(hub) = query.mapping.hub
         {
-            evidence.explain(hub, Explanation::RetiredCopy);
+            evidence.explain(hub);
             return Ok((verdict, Proof::Absent));
         }
         Ok((verdict, proof))
@@ -118,10 +118,10 @@ impl Verifier {
             if !matches!(fact, HubFact::Has(_)) {
                 continue;
             }
-            if self.is_from_other_scope(topology, hub, &case).await? {
-                evidence.explain(no, Explanation::OtherScope);
-            } else if self.is_leftover(topology, hub, &case).await? {
-                evidence.explain(no, Explanation::Leftover);
+            if self.is_from_other_scope(topology, hub, &case).await?
+                || (!fact.is_connected() && self.may_be_leftover(topology, hub, &case))
+            {
+                evidence.explain(no);
             } else {
                 self.term.absences.forget_proof(case.device);
             }
@@ -151,24 +151,19 @@ impl Verifier {
         Ok(!has_stayed)
     }
 
-    /// Returns true if the device may still be at an offline source, and does not use its identity at `hub`.
+    /// Returns true if the device may still be at an offline source, so that only a connection shows it at `hub`.
     ///
     /// The judge skips offline hubs, so an unused identity at another hub looks like the only one. The mapping would
-    /// follow it, and apps would write to its twin. The connection comes from the registry, and a failed read fails the
-    /// check.
-    async fn is_leftover(&self, topology: &Topology, hub: &Hub, case: &JudgeInput<'_>) -> QueryResult<bool> {
-        let Some(mapping) = case.mapping else { return Ok(false) };
+    /// follow it, and apps would write to its twin.
+    fn may_be_leftover(&self, topology: &Topology, hub: &Hub, case: &JudgeInput<'_>) -> bool {
+        let Some(mapping) = case.mapping else { return false };
         // If the enrollment is disabled, the operator must learn of any identity that still admits the device.
         let may_register =
             matches!(case.registration, ObservedRegistration::Unassigned | ObservedRegistration::NotEnrolled);
         let is_other_online_hub = mapping.hub != Some(hub.no) && !topology.is_offline(hub);
-        if !may_register
-            || !is_other_online_hub
-            || !may_be_at_offline_source(&self.term.directory.newest(), mapping)
-        {
-            return Ok(false);
-        }
-        Ok(!self.term.azure.registry_fact(hub, case.device, Priority::Spare).await?.is_connected())
+        may_register
+            && is_other_online_hub
+            && may_be_at_offline_source(&self.term.directory.newest(), mapping)
     }
 
     async fn read_identity(
@@ -204,7 +199,8 @@ impl Verifier {
             Err(error) => error,
         };
         if may_go_on_without(topology, hub, case, &error) {
-            return Ok((Source::Registry, self.unanswered(topology, hub)));
+            let fact = if self.is_exempt(topology, hub) { HubFact::Exempt } else { HubFact::Failed };
+            return Ok((Source::Registry, fact));
         }
         // Apps wait for as long as another hub may have the device. The error names that hub for the operator.
         if is_report && !is_mapped && error.is_from_azure {

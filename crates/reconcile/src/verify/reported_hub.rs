@@ -1,6 +1,6 @@
 //! Reads the mapped hub of a reported device. A registry's budget is small, so readings that can change a mapping go first.
 
-use berth_core::reconcile::{HubFact, ObservedIdentity, Presence, Source};
+use berth_core::reconcile::{HubFact, ObservedIdentity, Source};
 use berth_core::{DeviceId, Hub, Mapping};
 
 use super::Verifier;
@@ -8,7 +8,7 @@ use super::check::Check;
 use super::hub_search::unread_hub;
 use super::priority::report_rank;
 use crate::azure::gate::Priority;
-use crate::node::budget::{ReportRank, Reporter};
+use crate::node::budget::ReportRank;
 use crate::outcome::QueryResult;
 
 impl Verifier {
@@ -62,7 +62,7 @@ impl Verifier {
         device: &DeviceId,
         mapping: &Mapping,
         check: &mut Check,
-    ) -> QueryResult<Presence> {
+    ) -> QueryResult<HubFact> {
         let azure = &self.term.azure;
         // A burst of reports would fail on the registry's small budget, so the twin answers if it can. But only the
         // registry can justify a change of hub, so it is read for a member, and for a device whose record some scope has
@@ -73,7 +73,7 @@ impl Verifier {
             check.evidence.add_hub(hub.no, Source::Twin, twin);
             match twin.identity() {
                 ObservedIdentity::Missing => return Ok(self.confirm_missing_twin(hub, device, check).await),
-                ObservedIdentity::Disabled => return Ok(twin.presence()),
+                ObservedIdentity::Disabled => return Ok(twin),
                 // A twin may not show that its identity is disabled.
                 _ => {}
             }
@@ -86,24 +86,21 @@ impl Verifier {
             answer => answer?,
         };
         check.evidence.add_hub(hub.no, source, fact);
-        Ok(azure
-            .with_reason(fact, hub, device, Priority::Report(ReportRank::First(Reporter::Fleet)))
-            .await
-            .presence())
+        Ok(fact)
     }
 
     /// A device without a twin cannot work at this hub, which is enough for the app's answer.
     /// Only the registry shows whether it has left or is revoked, and it is read only on leftover budget.
-    async fn confirm_missing_twin(&self, hub: &Hub, device: &DeviceId, check: &mut Check) -> Presence {
+    async fn confirm_missing_twin(&self, hub: &Hub, device: &DeviceId, check: &mut Check) -> HubFact {
         if self.term.absences.has_registry_miss(device, hub.no) {
             check.evidence.add_hub(hub.no, Source::EarlierCheck, HubFact::Lacks);
-            return HubFact::Lacks.presence();
+            return HubFact::Lacks;
         }
         let Ok(fact) = self.read_registry(hub, device, ReportRank::Last).await else {
-            return Presence::Unread;
+            return HubFact::Failed;
         };
         check.evidence.add_hub(hub.no, Source::Registry, fact);
-        self.term.azure.with_reason(fact, hub, device, Priority::Report(ReportRank::Last)).await.presence()
+        fact
     }
 
     async fn read_registry(&self, hub: &Hub, device: &DeviceId, rank: ReportRank) -> QueryResult<HubFact> {

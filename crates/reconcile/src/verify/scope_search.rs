@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use berth_core::reconcile::{DRIFT_TTL_MS, DriftSide, HubFact, ObservedRegistration, ScopeFact, Source};
+use berth_core::reconcile::{DRIFT_TTL_MS, DpsReading, DriftSide, HubFact, ObservedRegistration, Source};
 use berth_core::{DeviceId, Mapping, RegistrationId, Scope};
 use tokio::time::Instant;
 
@@ -60,7 +60,7 @@ impl Verifier {
                 }
             }
         }
-        check.evidence.add_scope(ScopeFact::NoneLeft);
+        check.evidence.add_scope(DpsReading::Exempt);
         Ok(None)
     }
 
@@ -85,7 +85,7 @@ impl Verifier {
             match self.term.clock.timeout_at(deadline, read).await {
                 Ok(Ok(HubFact::Lacks)) => check.evidence.add_hub(hub.no, Source::Registry, HubFact::Lacks),
                 Ok(Ok(fact)) => {
-                    let status = fact.identity().status();
+                    let status = fact.status();
                     return Some(DriftSide { hub: status.map(|_| hub.name.clone()), status });
                 }
                 // Both the scope and its hub are down. That outage of another stamp must not hide a deletion, so a
@@ -143,7 +143,7 @@ impl Verifier {
         // assigning the device is about to give it a hub, and the app must wait for that.
         if is_required || record == ObservedRegistration::Assigning {
             self.term.absences.note_registration(device, mapping.epoch, &record);
-            check.add_registration(&record);
+            check.evidence.add_registration(&record);
         }
         // DPS has sent the device to a hub that the topology lacks. The judge ignores such a record, and no search reads
         // that hub, so the device would otherwise count as gone.

@@ -38,7 +38,7 @@ impl Verifier {
             _ => return Ok(self.term.drifts.update(device, aspect, None, None)),
         };
         let fact = self.term.azure.registry_fact(hub, device, priority).await?;
-        let status = fact.identity().status();
+        let status = fact.status();
         let is_connected = fact.is_connected();
         let is_at_mapped_hub = class == DriftClass::Duplicate;
         // The advice for a duplicate is to delete it, so any doubt makes the entry pending. Another scope may have

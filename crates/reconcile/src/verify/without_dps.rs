@@ -3,9 +3,8 @@
 use std::collections::BTreeMap;
 
 use berth_core::reconcile::{
-    CONFIRMED_TTL_MS, DRIFT_TTL_MS, Drift, DriftClass, DriftSide, Evidence, HubFact, HubReading, HubSearch,
-    Movement, NEGATIVE_TTL_MS, NoHubReason, Presence, Source, VerifyTrigger, expected_move, locate,
-    locate_beside,
+    CONFIRMED_TTL_MS, DRIFT_TTL_MS, Drift, DriftClass, DriftSide, Evidence, HubFact, HubReading, Movement,
+    NEGATIVE_TTL_MS, NoHubReason, Source, VerifyTrigger, expected_move, locate, locate_beside,
 };
 use berth_core::{DeviceId, Hub, Mapping, Status};
 use berth_store::machine::Snapshot;
@@ -63,16 +62,20 @@ impl Verifier {
             }
             Ok(presence)
         } else {
-            self.read_confirmed_twin(hub, device, priority).await.map(HubFact::presence)
+            let fact = self.read_confirmed_twin(hub, device, priority).await;
+            if fact == Ok(HubFact::Lacks) {
+                check.evidence.add_hub(hub.no, Source::Registry, HubFact::Lacks);
+            }
+            fact
         };
         check.hub_read_ms = self.term.clock.now_ms();
         let expected = expected_move(snapshot.migrations(), mapping);
         let presence = match at_hub.clone() {
             // An offline hub is expected to fail. That must not end the check, because the device can have left it.
-            Err(_) if topology.is_offline(hub) => Presence::Unread,
+            Err(_) if topology.is_offline(hub) => HubFact::Failed,
             presence => presence?,
         };
-        let locate = |evidence: &Evidence| locate_beside(evidence, (hub.no, presence), expected.is_some());
+        let locate = |evidence: &Evidence| locate_beside(evidence, hub.no, presence, expected.is_some());
 
         // Two tenants can share an ID, so a mapping follows by itself only to the destination of its migration.
         // An offline destination may be a standby, whose copy shows no move. A report also skips a destination without
@@ -112,10 +115,9 @@ impl Verifier {
         }
         // A disabled mapping never follows a copy, so no other hub needs to be read.
         if mapping.status == Status::Disabled {
-            check.evidence.end_search(HubSearch::Needless);
+            check.evidence.waive_search();
         } else {
-            let others =
-                topology.hubs().filter(|other| other.no != hub.no && check.evidence.twin(other.no).is_none());
+            let others = topology.hubs().filter(|other| other.no != hub.no);
             self.search_for_proof(topology, device, Vec::from_iter(others), check).await?;
         }
         let location = locate(&check.evidence);
@@ -216,7 +218,7 @@ impl Verifier {
         let topology = snapshot.topology();
         let mut evidence = Evidence::default();
         self.search_hubs(topology, device, Vec::from_iter(topology.hubs()), &mut evidence).await?;
-        let presences = evidence.presences();
+        let presences = evidence.twins();
         let mut orphans = BTreeMap::new();
         for (no, presence) in &presences {
             let aspect = DriftAspect::StrayIdentity(*no);
@@ -226,7 +228,7 @@ impl Verifier {
                 let drift = Drift { class: DriftClass::Orphan, ours: DriftSide::default(), theirs };
                 self.term.drifts.record(device, aspect, &drift, None);
                 orphans.insert(*no, drift);
-            } else if *presence == Presence::Missing {
+            } else if *presence == HubFact::Lacks {
                 self.term.drifts.clear(device, aspect);
             }
         }
@@ -251,7 +253,7 @@ fn awaiting_hub<'a>(snapshot: &'a Snapshot, mapping: &Mapping) -> Option<&'a Hub
 fn judge_at_mapped_hub(
     mapping: &Mapping,
     ours: DriftSide,
-    presence: Presence,
+    presence: HubFact,
     is_located: bool,
 ) -> Verification {
     let status = presence.status();
