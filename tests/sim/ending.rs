@@ -54,8 +54,13 @@ impl Sim {
 
     fn end_migrations(&mut self) -> Option<Vec<v1::Migration>> {
         let started = self.world.now();
-        self.reveal_hook();
+        let mut revealed_in = None;
         loop {
+            let term = self.leader().and_then(|leader| self.leading_term(leader));
+            if term > revealed_in {
+                self.reveal_hook();
+                revealed_in = term;
+            }
             let operator = self.operator.clone();
             let list = async move { operator.migrations(v1::ListMigrationsRequest::default()).await };
             let migrations = self.call(OPERATOR, list).unwrap().migrations;
@@ -95,7 +100,7 @@ impl Sim {
         }
     }
 
-    /// A leader disconnects devices that use a webhook only after DPS has called its hook.
+    /// A leader disconnects devices that use a webhook only after DPS has called its hook, so each new leader needs this.
     fn reveal_hook(&mut self) {
         let number = AWAKE.end - 1;
         if self.has(Trait::Hook)

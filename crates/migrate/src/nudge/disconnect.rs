@@ -16,6 +16,7 @@ use berth_core::member_check::{CachedEnrollment, Hindrance, MoveState};
 use berth_core::{DeviceId, Hub, HubNo, Mapping, hindrances};
 use berth_reconcile::{
     BudgetKey, FailureCause, Gate, HubHealth, QueryError, QueryResult, RegistrationIds, Term, Verifier,
+    id_hash,
 };
 use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
 
@@ -34,8 +35,9 @@ hindrances! {
     DISCONNECT_UNANSWERED = "the last disconnect failed: the hub or DPS did not answer; see the leader's log";
 }
 
+/// This kind is not transient. After an election, a fleet that registers only when it is nudged never calls the hook.
 const AWAITS_HOOK: Hindrance = Hindrance::new(
-    "DEFERRED",
+    "AWAITS_HOOK",
     "it uses a webhook, so its disconnect waits until DPS has called this leader's allocation hook; if no device \
      registers by itself, restart one that uses the hook",
 );
@@ -95,8 +97,19 @@ impl Disconnects {
         let from = MoveState::pending(snapshot.migrations(), &mapping)?.hub_to_leave()?;
         let to = snapshot.migrations().disconnect_destination(&mapping, from)?;
         let (enrollment, _) = self.term.cache.enrollment(device, mapping.epoch, to)?;
-        (enrollment == CachedEnrollment::Webhook && !self.term.has_hook(mapping.scope?))
-            .then_some(AWAITS_HOOK)
+        let scope = mapping.scope.filter(|scope| !self.term.has_hook(*scope))?;
+        let uses_webhook = match enrollment {
+            CachedEnrollment::Webhook => true,
+            CachedEnrollment::Group => {
+                let known = self.term.group_index.group_of(scope, &mapping.registration.resolve(device)?);
+                let groups = self.term.group_index.settings(scope)?;
+                let mut candidates =
+                    groups.iter().filter(|group| known.is_none_or(|hash| hash == id_hash(&group.name)));
+                candidates.all(|group| group.policy.uses_webhook)
+            }
+            CachedEnrollment::UpToDate | CachedEnrollment::NoLever(_) => false,
+        };
+        uses_webhook.then_some(AWAITS_HOOK)
     }
 
     fn set_task(&self, device: &DeviceId, state: TaskState) {
