@@ -8,6 +8,7 @@ use berth_azure::id::HostName;
 use berth_azure::traffic_manager::{ARM_HOST, EndpointKind, EndpointStatus, ProfileName, Service};
 use berth_azure::{ARM_SCOPE, Client, Credential, Endpoints, KeySource, StoredToken, System, Transport};
 use berth_client::v1::{self, MemberOutcome, TrafficStage};
+use berth_core::reconcile::{CONFIRMED_TTL_MS, DRIFT_TTL_MS};
 use berth_emulator::Command;
 use berth_tests::azure::DPS;
 use berth_tests::history::{Device, ObservedMapping};
@@ -20,8 +21,9 @@ use super::cluster::{AZURE, OPERATOR, Sim, endpoint};
 use super::devices::{AWAKE, WANDERER, WITH_DPS, device_number};
 use super::record::Invariant;
 
-/// Berth caches a finding about a device for this time.
-const FINDING_TTL: Duration = Duration::from_secs(5);
+/// Berth lists the enrollment of a device that has left its migration after seven seconds. If a write was late, it reads
+/// the enrollment again 30 s later.
+const LISTING_MAX: Duration = Duration::from_secs(45);
 
 impl Sim {
     /// Lets every device register again, and returns those that apps must then reach.
@@ -48,7 +50,19 @@ impl Sim {
         self.check_outcomes(&members);
         self.check_lookups(&known);
         let mut mappings = self.look_up(0, known);
-        self.check_enrollments(&mappings);
+        for (device, hubs) in self.enrolled_elsewhere(&mappings) {
+            let has_left = members.get(&device).is_some_and(|member| {
+                matches!(member.outcome(), MemberOutcome::Diverted | MemberOutcome::ChangedElsewhere)
+            });
+            if has_left && self.wait_for_drift(device) {
+                listed.insert(device);
+                mappings.remove(&device);
+            } else {
+                let problem =
+                    format!("device {device} has {:?}, and is enrolled at {hubs:?}", mappings[&device]);
+                self.record.violate(Invariant::EnrollmentsAgree, problem);
+            }
+        }
         migrations.iter().flat_map(|migration| &migration.traffic).for_each(|step| self.check_endpoint(step));
         // The operator can point the group at one hub only, even if two migrations have split its members.
         if self.group_to_point().is_some() && migrations.len() > 1 {
@@ -61,13 +75,30 @@ impl Sim {
             let problem = format!("device {device} has {mapping:?}, and registers at hub {}", hubs[device]);
             self.record.violate(Invariant::RegistrationsAgree, problem);
         }
-        self.pass(FINDING_TTL);
+        self.pass(Duration::from_millis(CONFIRMED_TTL_MS));
         let mappings = self.look_up(0, WITH_DPS);
         let is_left_behind = |device: &Device| {
             let has_stayed = hubs_before.get(device).is_none_or(|hub| *hub == hubs[device]);
             listed.contains(device) && has_stayed && hubs[device] != mappings[device].hub
         };
-        WITH_DPS.filter(|device| !is_left_behind(device)).collect()
+        let reachable = Vec::from_iter(WITH_DPS.filter(|device| !is_left_behind(device)));
+        // Berth caches the drift of a listed device for longer, so it follows that device to a third hub later.
+        if reachable.iter().any(|device| listed.contains(device) && hubs[device] != mappings[device].hub) {
+            self.pass(Duration::from_millis(DRIFT_TTL_MS - CONFIRMED_TTL_MS));
+        }
+        reachable
+    }
+
+    /// Returns false if Berth does not list the device in time.
+    fn wait_for_drift(&mut self, device: Device) -> bool {
+        let deadline = self.world.now() + LISTING_MAX;
+        while !self.drifting_devices().contains(&device) {
+            if self.world.now() > deadline {
+                return false;
+            }
+            self.pass(Duration::from_secs(2));
+        }
+        true
     }
 
     fn drifting_devices(&mut self) -> BTreeSet<Device> {
@@ -128,8 +159,11 @@ impl Sim {
         }
     }
 
-    /// The registration that follows also checks groups and the hook.
-    fn check_enrollments(&mut self, mappings: &BTreeMap<Device, ObservedMapping>) {
+    /// Reads the individual enrollments. The registration that follows also checks groups and the hook.
+    fn enrolled_elsewhere(
+        &mut self,
+        mappings: &BTreeMap<Device, ObservedMapping>,
+    ) -> Vec<(Device, Vec<HostName>)> {
         let (azure, devices) = (Arc::clone(&self.azure), Vec::from_iter(mappings.keys().copied()));
         let enrollments = self.call(AZURE, async move {
             let dps = azure.dps();
@@ -140,6 +174,7 @@ impl Sim {
             )
             .await
         });
+        let mut elsewhere = Vec::new();
         for ((device, mapping), enrollment) in mappings.iter().zip(enrollments) {
             let hubs = match enrollment {
                 Ok(enrollment) => enrollment.iot_hubs.unwrap_or_default(),
@@ -147,10 +182,10 @@ impl Sim {
                 Err(error) => panic!("device {device}: {error}"),
             };
             if hubs.iter().any(|hub| hub.as_str() != hub_name(mapping.hub)) {
-                let problem = format!("device {device} has {mapping:?}, and is enrolled at {hubs:?}");
-                self.record.violate(Invariant::EnrollmentsAgree, problem);
+                elsewhere.push((*device, hubs));
             }
         }
+        elsewhere
     }
 
     fn check_endpoint(&mut self, traffic: &v1::MigrationTraffic) {

@@ -1,10 +1,11 @@
 //! Many ended migrations, each with a straggler that has not returned.
 
+use berth_emulator::{Clock as _, Command};
 use berth_proto::v1;
 use berth_tests::process::eventually;
 
 use crate::bed::helpers::{A, B, units};
-use crate::bed::{AzureBed, ids};
+use crate::bed::{AzureBed, DPS, ids};
 
 /// More than one query can name.
 const ENDED: u32 = 110;
@@ -53,9 +54,9 @@ async fn times_after_a_restart(ended: u32) -> [f64; 2] {
     let moved = Vec::from_iter(units(MEMBERS).into_iter().step_by(15));
     bed.place_all(&moved, B).await;
     let followed = bed.within(10, async || bed.are_at(&moved, Some(B))).await;
-    let started = berth_emulator::Clock::now(&bed.clock);
+    let started = bed.clock.now();
     bed.finish_sweep().await;
-    let swept = berth_emulator::Clock::now(&bed.clock).since(started).as_secs_f64() / 60.0;
+    let swept = bed.clock.now().since(started).as_secs_f64() / 60.0;
     bed.stop().await;
     [followed, swept]
 }
@@ -162,4 +163,18 @@ async fn sweep_lists_waiting_stragglers_without_reads_and_repairs_arrived_ones()
         assert!(found == [(class, 55)] && sweep.verified <= 20 && bed.are_at(&arrived, Some(B)), "{sweep:?}");
         bed.stop().await;
     }
+}
+
+#[tokio::test]
+async fn enrollment_that_dps_shows_late_is_listed() {
+    let bed = AzureBed::realistic().await;
+    // The move ends up to one step of the clock after its write, so that step is added to the lag that Berth allows for.
+    bed.run(Command::Lie { service: DPS.to_owned(), ms: 6_900 }).await;
+    end_moves(&bed, 1, "").await;
+    let is_listed = async || {
+        let drifts = bed.client.list_drift(v1::ListDriftRequest::default()).await.unwrap().drifts;
+        drifts.iter().any(|drift| drift.class() == v1::DriftClass::Enrollment)
+    };
+    bed.soon(1, is_listed).await;
+    bed.stop().await;
 }

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use berth_consensus::fence::WRITE_TIMEOUT;
-use berth_core::reconcile::{VerifyTrigger, judge_removed_member};
+use berth_core::reconcile::{DPS_LAG_MS, VerifyTrigger, judge_removed_member};
 use berth_core::{Backoff, DeviceId, Epoch, EvidenceSource, HubNo, Mapping, MemberEvent, ScopeNo};
 use berth_reconcile::{
     DPS_OPERATIONS, DriftAspect, FailureCause, Leader, Priority, Proof, QueryResult, Term, Verifier,
@@ -23,6 +23,9 @@ use crate::arrivals::uninstructed::UninstructedArrivals;
 use crate::member::signs::{grant_polls, poll_interval};
 
 const ROUND_INTERVAL: Duration = Duration::from_secs(1);
+/// A write that began before a device left its migration has ended after this time, and DPS shows it. An earlier read
+/// could show the old enrollment, which agrees with the mapping, and no later check would list the drift.
+const FIRST_CHECK_DELAY: Duration = WRITE_TIMEOUT.saturating_add(Duration::from_millis(DPS_LAG_MS));
 /// Delays between the turns of one device. Some devices never register again.
 const TURN_DELAYS: Backoff = Backoff::new(Duration::from_secs(30), Duration::from_hours(1));
 /// If `uninstructed` would find its arrival, a straggler rests for this fraction of the time since its migration has ended.
@@ -87,6 +90,10 @@ impl StragglerChecks {
                     continue;
                 }
                 checks += 1;
+                // A write that DPS has not acknowledged can land after this read, so the next turn repeats the read.
+                let hub = mapping.as_ref().and_then(|mapping| mapping.hub);
+                let may_change =
+                    hub.is_some_and(|hub| self.term.cache.has_unconfirmed_write(&straggler.device, hub));
                 match self.check(&straggler, mapping.as_ref(), need, &schedule).await {
                     Err(error)
                         if !matches!(
@@ -96,7 +103,7 @@ impl StragglerChecks {
                     {
                         failed_scopes.push(scope)
                     }
-                    _ => schedule.is_enrollment_checked = true,
+                    _ => schedule.is_enrollment_checked |= !may_change,
                 }
                 schedule.is_first = false;
                 schedule.needs_turn = true;
@@ -150,8 +157,7 @@ impl StragglerChecks {
             }
             let epoch = mapping.as_ref().map(|mapping| mapping.epoch);
             let is_first = straggler.left.is_some();
-            // An enrollment write that began before the device left its migration must end first.
-            let delay = if is_first { WRITE_TIMEOUT } else { TURN_DELAYS.delay(0) };
+            let delay = if is_first { FIRST_CHECK_DELAY } else { TURN_DELAYS.delay(0) };
             let new = Schedule {
                 due: now + delay,
                 delays: TURN_DELAYS,
