@@ -5,7 +5,7 @@ use berth_proto::v1;
 use berth_tests::process::eventually;
 
 use crate::bed::helpers::{A, B, units};
-use crate::bed::{AzureBed, DPS, ids};
+use crate::bed::{AzureBed, DPS, HUBS, ids};
 
 /// More than one query can name.
 const ENDED: u32 = 110;
@@ -176,5 +176,18 @@ async fn enrollment_that_dps_shows_late_is_listed() {
         drifts.iter().any(|drift| drift.class() == v1::DriftClass::Enrollment)
     };
     bed.soon(1, is_listed).await;
+    bed.stop().await;
+}
+
+#[tokio::test]
+async fn straggler_that_registers_elsewhere_soon_after_its_switch_is_followed() {
+    let bed = AzureBed::realistic().await;
+    let started = bed.clock.now();
+    end_moves(&bed, 1, "--cut-over").await;
+    bed.clock.advance(std::time::Duration::from_secs(3));
+    let straggler = Vec::from_iter(ids("old-", 1));
+    bed.place_all(&straggler, HUBS[2]).await;
+    assert!(bed.clock.now().since(started).as_secs() < 60, "the record is within the margin for clock skew");
+    bed.within(2, async || bed.are_at(&straggler, Some(HUBS[2]))).await;
     bed.stop().await;
 }

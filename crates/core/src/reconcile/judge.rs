@@ -463,10 +463,12 @@ impl KnownDevice<'_> {
     /// Returns true if the DPS record is newer than the mapping by more than the clock skew margin. A time
     /// beyond that margin in the future shows excessive skew and is not trusted.
     fn is_newer(&self, updated: Option<Timestamp>) -> bool {
+        // A straggler can register at another hub within seconds of its switch, as after a late write of its enrollment.
+        // With the margin, that record would never count, and lookups would name a hub that the device has never used.
+        let margin_ms = if self.mapping.is_unconfirmed() { 1_000 } else { CLOCK_SKEW_MARGIN_MS };
         let changed = self.mapping.evidence.at.0;
         let latest_plausible = self.input.now.0.saturating_add(CLOCK_SKEW_MARGIN_MS);
-        updated
-            .is_some_and(|at| at.0 > changed.saturating_add(CLOCK_SKEW_MARGIN_MS) && at.0 <= latest_plausible)
+        updated.is_some_and(|at| at.0 > changed.saturating_add(margin_ms) && at.0 <= latest_plausible)
     }
 
     fn write(&self, hub: Option<&HubName>, status: Status, evidence: EvidenceSource) -> Verdict {
