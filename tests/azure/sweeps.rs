@@ -289,3 +289,28 @@ async fn enforce_rule_updates_enrollments() {
     assert!(bed.drift().await.is_empty());
     bed.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn policy_never_hides_an_enrollment_only_if_the_device_has_a_record() {
+    let bed = AzureBed::start(emulator()).await;
+    let [a, b, ..] = HUBS;
+    bed.seed_and_assign("d-", a, PER_KIND).await;
+    for id in ids("d-", PER_KIND).map(|id| RegistrationId::new(&id).unwrap()) {
+        let mut enrollment = bed.dps.enrollment(&id).await.unwrap();
+        enrollment.attestation = bed.dps.attestation(&id).await.unwrap();
+        enrollment.reprovision_policy = Some(ReprovisionPolicy::never());
+        enrollment.iot_hubs = Some(vec![HostName::new(b).unwrap()]);
+        bed.dps.put_enrollment(&enrollment, &IfMatch::Any).await.unwrap();
+    }
+    bed.delete_record("d-000000").await;
+    bed.clock.advance(Duration::from_secs(300));
+    let expected = BTreeSet::from([(DriftClass::Enrollment, "d-000000".to_owned())]);
+    bed.sweep(v1::StartSweepRequest::default()).await;
+    assert_eq!(bed.drift().await, expected);
+
+    let before = bed.count_calls("dps.enrollment.get");
+    bed.sweep(v1::StartSweepRequest::default()).await;
+    assert_eq!(bed.drift().await, expected);
+    assert_eq!(bed.count_calls("dps.enrollment.get") - before, 1, "the records are remembered");
+    bed.stop().await;
+}

@@ -15,27 +15,27 @@ pub enum EnrollmentVerdict {
 
 /// Checks whether the device's next registration would take it from its mapped hub.
 ///
-/// `enrollment` is the individual enrollment with the registration that it contains.
+/// `enrollment` is the individual enrollment with the registration that it contains. `has_recorded_hub` is true if that
+/// registration is known to name a hub.
 pub fn judge_enrollment(
     topology: &Topology,
     mapping: &Mapping,
     enrollment: Option<(&EnrollmentPolicy, &ObservedRegistration)>,
+    has_recorded_hub: bool,
 ) -> EnrollmentVerdict {
     let hub = mapping.hub.and_then(|no| topology.hub(no)).filter(|_| mapping.member.is_none());
     let Some(hub) = hub else { return EnrollmentVerdict::Agrees };
     let Some((policy, registration)) = enrollment else { return EnrollmentVerdict::VerifyRegistration };
-    let mut policy = policy;
-    let without_rule;
-    if mapping.is_retired() {
-        // A move skips a retired device's disabled enrollment, which then names the old hub. It admits no registration.
-        if *registration == ObservedRegistration::Disabled {
-            return EnrollmentVerdict::Agrees;
-        }
-        // A move changes a retired device's hub without the device, so the reprovisioning policy *never* does not keep
-        // it at the mapped hub. Trusting that policy would hide an enrollment that the move could not redirect.
-        without_rule = EnrollmentPolicy { keeps_hub: false, ..policy.clone() };
-        policy = &without_rule;
+    // A move skips a retired device's disabled enrollment, which then names the old hub. It admits no registration.
+    if mapping.is_retired() && *registration == ObservedRegistration::Disabled {
+        return EnrollmentVerdict::Agrees;
     }
+    // The reprovisioning policy *never* keeps a device at the hub in its record. Without a record, DPS follows the
+    // enrollment, and a move changes a retired device's hub without its record. Trusting the policy would hide both.
+    // A registration in progress may omit the previous hub.
+    let is_kept =
+        !mapping.is_retired() && (has_recorded_hub || *registration == ObservedRegistration::Assigning);
+    let policy = EnrollmentPolicy { keeps_hub: policy.keeps_hub && is_kept, ..policy.clone() };
     let Some(other) = policy.hub_instead_of(&hub.name) else { return EnrollmentVerdict::Agrees };
     match registration {
         // DPS has the device at a hub that the enrollment allows, so it may have moved already. A retired device keeps

@@ -101,6 +101,10 @@ impl Enrollments {
             Some((RequiredChange::Webhook, _)) => {
                 Err("a webhook chooses its hub; make the webhook return this hub".into())
             }
+            // Without a record, the policy keeps the device nowhere, so its usual reason would mislead.
+            Some((_, record)) if record.policy.keeps_hub && record.recorded_hub().is_none() => {
+                Err("its re-provisioning policy is never; change the hub of its enrollment in DPS".into())
+            }
             Some((RequiredChange::Impossible(reason), _)) => Err(reason.summary),
             None => {
                 Err("it has no individual enrollment; changing its group would affect other devices".into())

@@ -74,10 +74,11 @@ pub fn compare_enrolled_hub(
     topology: &Topology,
     row: &EnrollmentRow,
     mapping: &Mapping,
+    has_recorded_hub: bool,
 ) -> EnrollmentVerdict {
     let state =
         if row.is_disabled { ObservedRegistration::Disabled } else { ObservedRegistration::Unassigned };
-    judge_enrollment(topology, mapping, Some((&row.policy, &state)))
+    judge_enrollment(topology, mapping, Some((&row.policy, &state)), has_recorded_hub)
 }
 
 pub fn compare_registration(

@@ -146,10 +146,13 @@ impl SweepRun {
                 let Some(mapping) = mapping.filter(|mapping| mapping.scope == Some(scope.no)) else {
                     continue;
                 };
-                let verdict = compare_enrolled_hub(snapshot.topology(), &row, &mapping);
+                let is_kept = row.policy.keeps_hub && self.term.cache.is_kept(&row.device, mapping.epoch);
+                let verdict = compare_enrolled_hub(snapshot.topology(), &row, &mapping, is_kept);
                 let suspect = Suspect::EnrolledElsewhere(row.device);
                 let needs_read = match verdict {
                     EnrollmentVerdict::Agrees => false,
+                    // A page does not show whether a record keeps the device at its hub, so this may be no drift.
+                    EnrollmentVerdict::Drift(_) if row.policy.keeps_hub => true,
                     EnrollmentVerdict::Drift(drift) => {
                         !self.defer_redirected(&snapshot, &suspect, &mapping, drift)
                     }

@@ -18,6 +18,8 @@ use crate::term::epoch_cache::EpochCache;
 const ENROLLMENT_TTL_MS: u64 = 24 * 3_600_000;
 /// This is shorter, because an operator may fix the cause.
 const NO_LEVER_TTL_MS: u64 = 5 * 60_000;
+/// Daily sweeps share one read for this time. A record that is deleted meanwhile goes unnoticed.
+const KEPT_TTL_MS: u64 = 7 * 86_400_000;
 const FAILURE_TTL_MS: u64 = 6 * 3_600_000;
 
 /// The two events of a move and their repeats arrive within this time.
@@ -48,6 +50,8 @@ pub struct DeviceCache {
     failures: Mutex<EpochCache<DeviceId, u32>>,
     /// Each device's destination and the state of its enrollment.
     enrollments: Mutex<EpochCache<DeviceId, (HubNo, CachedEnrollment)>>,
+    /// The devices whose record keeps them at their hub, under the reprovisioning policy *never*.
+    kept: Mutex<EpochCache<DeviceId, ()>>,
     /// The next cache time of each device that is disabled or unknown.
     negative_ttls: Mutex<EpochCache<(Option<ScopeNo>, DeviceId), Backoff>>,
     /// The number of early reads for each device that DPS was assigning.
@@ -81,6 +85,7 @@ impl DeviceCache {
             followed: Mutex::default(),
             failures: Mutex::default(),
             enrollments: Mutex::default(),
+            kept: Mutex::default(),
             negative_ttls: Mutex::default(),
             refreshes: Mutex::default(),
             replaced: Mutex::default(),
@@ -174,6 +179,18 @@ impl DeviceCache {
         let ttl_ms = millis(ttls.next_delay());
         negative_ttls.put(key, epoch, ttls, ttl_ms + NEGATIVE_TTL_MS, now_ms);
         ttl_ms
+    }
+
+    pub(crate) fn set_kept(&self, device: &DeviceId, epoch: Epoch, is_kept: bool) {
+        if is_kept {
+            self.kept.lock().put(device.clone(), epoch, (), KEPT_TTL_MS, self.clock.now_ms());
+        } else {
+            self.kept.lock().remove(device);
+        }
+    }
+
+    pub(crate) fn is_kept(&self, device: &DeviceId, epoch: Epoch) -> bool {
+        self.kept.lock().get(device, epoch, self.clock.now_ms()).is_some()
     }
 
     pub(crate) fn put_replaced(&self, device: &DeviceId, etag: Etag) {

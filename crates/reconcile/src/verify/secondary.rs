@@ -120,7 +120,10 @@ impl Verifier {
         // The device may have changed, or joined a migration, during the read.
         let query = self.ids.device_query(VerifyTrigger::Background, device, epoch)?;
         let enrollment = record.as_ref().map(|record| (&record.policy, &record.state));
-        let verdict = judge_enrollment(query.snapshot.topology(), &query.mapping, enrollment);
+        let is_kept =
+            record.as_ref().is_some_and(|record| record.policy.keeps_hub && record.recorded_hub().is_some());
+        self.term.cache.set_kept(device, epoch, is_kept);
+        let verdict = judge_enrollment(query.snapshot.topology(), &query.mapping, enrollment, is_kept);
         let drift = match &verdict {
             EnrollmentVerdict::Drift(drift) => Some(drift.clone()),
             EnrollmentVerdict::Agrees | EnrollmentVerdict::VerifyRegistration => None,

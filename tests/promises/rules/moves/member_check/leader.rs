@@ -133,7 +133,8 @@ impl MemberModel {
             self.leader[index].is_drift = drift.is_some();
             return;
         };
-        let verdict = judge_enrollment(&self.cluster.model.topology, &mapping, enrollment);
+        let has_record = self.devices[index].has_record;
+        let verdict = judge_enrollment(&self.cluster.model.topology, &mapping, enrollment, has_record);
         self.trace.push(format!("d{index}: the former member's enrollment: {verdict:?}"));
         self.leader[index].is_drift = matches!(verdict, EnrollmentVerdict::Drift(_));
         if verdict == EnrollmentVerdict::VerifyRegistration {
