@@ -67,10 +67,7 @@ impl Fleet {
             }
             Kind::Remove => self.edit(&format!("device remove {id}")).await,
             Kind::Import => self.import(hub).await,
-            Kind::Undo => {
-                let revision = self.undoable.take()?;
-                self.operate(&format!("undo --from {revision} --by {ACTOR} --yes")).await
-            }
+            Kind::Undo => self.undo().await,
             Kind::Move => self.migrate(step).await,
             Kind::Balance => {
                 let (source, _) = self.route(step).await?;
@@ -181,6 +178,19 @@ impl Fleet {
         for device in &mut self.devices {
             device.is_astray |= line.contains(device.id) || line.starts_with("import");
             device.was_imported |= line.starts_with("import");
+        }
+        Some(())
+    }
+
+    /// An undo can restore a wrong mapping, which only a report or a sweep then corrects.
+    async fn undo(&mut self) -> Option<()> {
+        let revision = self.undoable.take()?;
+        let before = self.bed.node.directory().newest();
+        self.operate(&format!("undo --from {revision} --by {ACTOR} --yes")).await?;
+        let after = self.bed.node.directory().newest();
+        for device in &mut self.devices {
+            let id = device.id.parse().unwrap();
+            device.is_astray |= before.device(&id).unwrap() != after.device(&id).unwrap();
         }
         Some(())
     }
