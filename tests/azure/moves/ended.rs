@@ -5,7 +5,7 @@ use berth_proto::v1;
 use berth_tests::process::eventually;
 
 use crate::bed::helpers::{A, B, units};
-use crate::bed::{AzureBed, DPS, HUBS, ids};
+use crate::bed::{AzureBed, DPS, HUBS, SCOPE, ids};
 
 /// More than one query can name.
 const ENDED: u32 = 110;
@@ -182,6 +182,11 @@ async fn enrollment_that_dps_shows_late_is_listed() {
 #[tokio::test]
 async fn straggler_that_registers_elsewhere_soon_after_its_switch_is_followed() {
     let bed = AzureBed::realistic().await;
+    let linked_hubs =
+        Some(v1::DesiredLinkedHubs { hubs: Vec::from_iter(HUBS[..3].iter().map(ToString::to_string)) });
+    let scopes = vec![v1::DesiredScope { name: SCOPE.to_owned(), linked_hubs, ..Default::default() }];
+    let desired = Some(v1::DesiredTopology { scopes, ..Default::default() });
+    bed.client.apply(v1::ApplyRequest { desired, ..Default::default() }).await.unwrap();
     let started = bed.clock.now();
     end_moves(&bed, 1, "--cut-over").await;
     bed.clock.advance(std::time::Duration::from_secs(3));
