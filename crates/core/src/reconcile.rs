@@ -4,7 +4,8 @@
 //! whether an absent device is gone. Only then is an app told so, or does the device lose its stored hub.
 //!
 //! DPS reports a device's old hub until the device registers again. Berth therefore adopts that hub only if
-//! the DPS record is newer, or the mapping came from DPS or an import. Any other mismatch is drift.
+//! the DPS record is newer, or the mapping came from DPS. Any other mismatch is drift. Between an import and an older
+//! record, the two hubs decide; see `judge/imports`.
 //!
 //! If DPS names no hub, the hubs' registries show where the device is. A failed registration leaves such a record
 //! while the device keeps working. Without any record, an identity may be an unused copy; see `judge/copies`.
@@ -29,8 +30,8 @@ pub use enrollment::{
     EnrollmentVerdict, event_after_restore, judge_enrollment, judge_member_enrollment, judge_removed_member,
     judge_retired_in_group,
 };
-pub use evidence::{Evidence, HubFact, HubIdentity, IdentityStatus, Source};
-pub use judge::{judge, judge_connection, judge_group_row};
+pub use evidence::{Clearance, Evidence, HubFact, HubIdentity, IdentityStatus, Source, last_seen};
+pub use judge::{judge, judge_connection, judge_group_row, judge_return};
 pub use scopes::{OtherScope, judge_other_scope, last_assignment};
 pub use trigger::VerifyTrigger;
 pub use without_dps::{expected_move, locate, locate_beside};
@@ -139,6 +140,9 @@ impl ObservedIdentity {
 /// A device's identity at each hub that has been queried.
 pub type Identities = BTreeMap<HubNo, ObservedIdentity>;
 
+/// The same for the twins, which also show whether the device uses an identity.
+pub type Twins = BTreeMap<HubNo, HubFact>;
+
 #[derive(Debug, Clone, Copy)]
 pub struct JudgeInput<'a> {
     pub scope: &'a Scope,
@@ -148,6 +152,8 @@ pub struct JudgeInput<'a> {
     pub move_kind: Option<MoveKind>,
     pub registration: &'a ObservedRegistration,
     pub identities: &'a Identities,
+    /// See [`Evidence::twins`].
+    pub twins: &'a Twins,
     pub trigger: VerifyTrigger,
     /// The time since the leader first missed the identity at the mapped hub, or 0.
     pub absent_ms: u64,
@@ -161,6 +167,8 @@ pub enum Verdict {
     Confirmed,
     /// Query this hub's registry, then call [`judge`] again.
     QueryIdentity(HubNo),
+    /// The same for the device's twin at this hub.
+    QueryTwin(HubNo),
     /// Commit this assignment. Its precondition protects concurrent changes.
     Write(Box<Assign>),
     /// The device seems to be gone. Pass the readings to [`conclude`], which can release the write.

@@ -27,7 +27,7 @@ impl Leader {
         let term = Arc::new(Term::new(node, azure));
         let ids = RegistrationIds::new(Arc::clone(&term));
         let health = HubHealth::new(Arc::clone(&term));
-        let verifier = Verifier::new(Arc::clone(&term), ids.clone());
+        let verifier = Verifier::new(Arc::clone(&term), ids.clone(), health.clone());
         let enrollments = Enrollments::new(Arc::clone(&term), ids.clone(), health.clone());
         let outages = Outages::new(Arc::clone(&term), health.clone());
         let connections = ConnectionChecks::new(Arc::clone(&term), health.clone());

@@ -13,11 +13,12 @@
 //! | `Next` (`server/rpc/follow`) | The same, for a caller of `Follow` | `call` | `wait_ms`, then a final `stop` | `wait_ms`, never a final `stop` |
 //!
 //! A report retires no device. For an event or a sweep, the deleted device gets the verdict `Absent` instead, and `hub_loss`
-//! commits that write once the conclusion is `Gone`.
+//! commits that write once the conclusion is `Gone`, and `clearance` has found the device at no other hub.
 
 mod absence;
 pub(crate) mod backlog;
 mod check;
+mod clearance;
 mod copies;
 mod destination;
 pub mod device;
@@ -33,6 +34,7 @@ pub mod read_through;
 mod recheck;
 mod repeat;
 mod reported_hub;
+mod returns;
 mod scope_search;
 pub mod scopes;
 pub mod secondary;
@@ -50,6 +52,7 @@ use parking_lot::Mutex;
 use self::flights::{FlightKey, FlightResult};
 use self::singleflight::SingleFlight;
 use crate::ids::RegistrationIds;
+use crate::probes::hub_health::HubHealth;
 use crate::term::Term;
 use crate::term::epoch_cache::EpochCache;
 
@@ -57,6 +60,7 @@ use crate::term::epoch_cache::EpochCache;
 pub struct Verifier {
     term: Arc<Term>,
     ids: RegistrationIds,
+    health: HubHealth,
     flights: Arc<SingleFlight<FlightKey, FlightResult>>,
     /// The devices of the backlog whose records have shown no move.
     unmoved: Arc<Mutex<EpochCache<DeviceId, ()>>>,
@@ -65,7 +69,7 @@ pub struct Verifier {
 }
 
 impl Verifier {
-    pub(crate) fn new(term: Arc<Term>, ids: RegistrationIds) -> Self {
-        Self { term, ids, flights: Arc::default(), unmoved: Arc::default(), rounds: Arc::default() }
+    pub(crate) fn new(term: Arc<Term>, ids: RegistrationIds, health: HubHealth) -> Self {
+        Self { term, ids, health, flights: Arc::default(), unmoved: Arc::default(), rounds: Arc::default() }
     }
 }

@@ -4,7 +4,7 @@ use berth_core::migration::{Member, MoveKind};
 use berth_core::model::Model;
 use berth_core::reconcile::{
     CLOCK_SKEW_MARGIN_MS, Drift, DriftClass, Identities, JudgeInput, NoHubReason, ObservedIdentity,
-    ObservedRegistration, Verdict, VerifyTrigger, adopt, judge,
+    ObservedRegistration, Twins, Verdict, VerifyTrigger, adopt, judge,
 };
 use berth_core::{
     Assign, Command, DeviceId, Epoch, Evidence, EvidenceSource, HubName, HubNo, HubPatch, LabelSetNo,
@@ -154,7 +154,7 @@ fn expected_verdict(
 fn verdict_name(verdict: &Verdict) -> &'static str {
     match verdict {
         Verdict::Confirmed => "confirmed",
-        Verdict::QueryIdentity(_) => "ask",
+        Verdict::QueryIdentity(_) | Verdict::QueryTwin(_) => "ask",
         Verdict::Write(_) => "adopt",
         Verdict::Absent(_) => "absent",
         Verdict::Moved(_) => "moved",
@@ -201,6 +201,7 @@ proptest! {
             move_kind: None,
             registration: &registration,
             identities: &Identities::new(),
+            twins: &Twins::new(),
             trigger: VerifyTrigger::Report,
             now: Timestamp(NOW),
         };
@@ -434,6 +435,7 @@ proptest! {
             move_kind: Some(move_kind),
             registration: &registration,
             identities: &identities,
+            twins: &Twins::new(),
             trigger,
             now: Timestamp(NOW),
         };
@@ -539,6 +541,7 @@ fn hub_identity_decides_when_dps_agrees() {
             move_kind: None,
             registration,
             identities: &Identities::from_iter(Option::map(identity, |identity| (own, identity))),
+            twins: &Twins::new(),
             trigger: VerifyTrigger::Report,
             now: Timestamp(NOW),
         };
@@ -600,6 +603,7 @@ proptest! {
             move_kind: None,
             registration: &registration,
             identities: &identities,
+            twins: &Twins::new(),
             trigger: VerifyTrigger::Background,
             now: Timestamp(NOW),
         };

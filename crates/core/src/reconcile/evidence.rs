@@ -11,6 +11,8 @@ use crate::{HubName, HubNo, Mapping, Status, Timestamp, Topology};
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct HubIdentity {
     pub is_connected: bool,
+    /// `None` if the device has never used the identity.
+    pub last_active: Option<Timestamp>,
     pub status: IdentityStatus,
 }
 
@@ -43,6 +45,18 @@ pub enum Source {
     EarlierCheck,
     /// A read of the twin, or of the registry in its place.
     Twin,
+    /// The running sweep has listed the hub.
+    Listing,
+}
+
+/// What the other hubs say about taking a device's hub away.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Clearance {
+    Granted,
+    /// The device uses its identity at this hub.
+    InUse(HubNo),
+    /// This hub has not answered, and the loss could be permanent.
+    Postponed(HubNo),
 }
 
 #[derive(Debug, Clone, Default)]
@@ -84,6 +98,11 @@ impl HubFact {
 
     pub fn is_answer(self) -> bool {
         matches!(self, Self::Lacks | Self::Has(_))
+    }
+
+    /// Returns true if the device is connected, or was active after `time`.
+    pub fn is_used_since(self, time: Option<Timestamp>) -> bool {
+        self.is_connected() || matches!(self, Self::Has(identity) if identity.last_active > time)
     }
 
     /// Returns true if the identity is enabled and connected.
@@ -160,12 +179,18 @@ impl Evidence {
             Source::Registry | Source::EarlierCheck => true,
             // A hub may hide the twin of a disabled device, so a missing twin only repeats a registry's answer.
             Source::Twin => self.follows_miss && fact == HubFact::Lacks,
+            Source::Listing => false,
         });
         fact.map(HubFact::identity)
     }
 
     pub fn identities(&self) -> Identities {
         self.hubs.keys().filter_map(|hub| Some((*hub, self.identity(*hub)?))).collect()
+    }
+
+    /// Returns what any source has shown of the hub, or `None` if nothing has asked it.
+    pub fn hub(&self, hub: HubNo) -> Option<HubFact> {
+        self.best(hub, |_, _| true)
     }
 
     /// Returns what a search has found at the hub, or `None` if none has asked it.
@@ -240,6 +265,29 @@ impl Evidence {
         searched.map(|hub| &hub.name).or(self.named_hubs.last())
     }
 
+    /// Returns true if DPS keeps a registration of the device, with which a later one can be compared.
+    pub fn has_record(&self) -> bool {
+        self.dps == DpsReading::Recorded || self.has_failed_registration
+    }
+
+    /// Decides whether the device may lose its hub. `hubs` are the other hubs that are not exempt.
+    pub fn clearance(&self, mapping: &Mapping, hubs: &[HubNo]) -> Clearance {
+        let since = Some(last_seen(self.registered, mapping));
+        let mut hubs = hubs.iter().copied().filter(|hub| !self.explained.contains(hub));
+        // A standby has an unused copy of every identity, so only one in use counts.
+        if let Some(hub) =
+            hubs.clone().find(|hub| self.hub(*hub).is_some_and(|fact| fact.is_used_since(since)))
+        {
+            return Clearance::InUse(hub);
+        }
+        // One stamp's outage must not stop the deletions of another. A device with a record returns when DPS shows a
+        // newer one. Without a record, the retirement would outrank a registration in another scope for good.
+        match hubs.find(|hub| !self.hub(*hub).is_some_and(HubFact::is_answer)) {
+            Some(hub) if !self.has_record() => Clearance::Postponed(hub),
+            _ => Clearance::Granted,
+        }
+    }
+
     /// Returns the readings for [`conclude`](super::conclude()), without the movement and the times.
     pub fn readings(&self, topology: &Topology, mapping: &Mapping) -> Readings {
         // DPS remembers the hub behind a failed registration, and removes the identity there when the device retries.
@@ -256,3 +304,12 @@ impl Evidence {
         }
     }
 }
+
+/// Returns the time after which activity at another hub shows that a missing device has moved there.
+pub fn last_seen(registered: Option<Timestamp>, mapping: &Mapping) -> Timestamp {
+    // A mapping stores whole seconds.
+    registered.unwrap_or(Timestamp(mapping.evidence.at.0.saturating_add(999)))
+}
+
+#[cfg(test)]
+mod tests;

@@ -3,8 +3,9 @@
 //! [`Evidence`](super::Evidence) decides which answers the judge sees.
 
 mod copies;
+mod imports;
 
-pub use self::copies::judge_connection;
+pub use self::copies::{judge_connection, judge_return};
 use super::registry::{Location, Unread};
 use super::{
     ASSIGNING_TTL_MS, CLOCK_SKEW_MARGIN_MS, Drift, DriftClass, DriftSide, HubLoss, JudgeInput,
@@ -77,17 +78,24 @@ impl KnownDevice<'_> {
             return Ok(self.stay_retired());
         }
         let Some(dps_hub) = self.topology.hub_named(hub) else { return drift(DriftClass::HubUnknown) };
+        if let Some(mapped) = self.outranking_import(dps_hub.no, updated)? {
+            return self.judge_mapped_hub(mapped);
+        }
         if let Some(event) = self.arrival_event(dps_hub.no) {
             return Ok(Verdict::Moved(event));
         }
         if self.mapping.hub == Some(dps_hub.no) {
-            let identity = self.input.identity(dps_hub.no)?;
-            return Ok(self.judge_retirement(identity)?.unwrap_or_else(|| self.judge_identity(identity)));
+            return self.judge_mapped_hub(dps_hub.no);
         }
         if !self.input.scope.linked_hubs.contains(&dps_hub.no) {
             return drift(DriftClass::HubNotLinked);
         }
         self.judge_other_hub(dps_hub, self.dps_takes_precedence(updated))
+    }
+
+    fn judge_mapped_hub(&self, hub: HubNo) -> Judgement {
+        let identity = self.input.identity(hub)?;
+        Ok(self.judge_retirement(identity)?.unwrap_or_else(|| self.judge_identity(identity)))
     }
 
     /// Returns true if a retired device is at the hub that DPS names.
@@ -305,10 +313,7 @@ impl KnownDevice<'_> {
 
     /// Returns the membership if a migration is moving the device. A staged member is judged like any other device.
     fn moving_member(&self) -> Option<Member> {
-        match self.input.move_kind? {
-            MoveKind::Staged | MoveKind::Late => None,
-            MoveKind::CutOver | MoveKind::Handover | MoveKind::Return => self.mapping.member,
-        }
+        moving_member(self.mapping, self.input.move_kind)
     }
 
     /// Returns true if DPS names one of a moving member's two hubs. Only its migration moves the mapping between them.
@@ -436,22 +441,19 @@ impl KnownDevice<'_> {
     }
 
     fn take_hub(&self, status: Status) -> Verdict {
-        Verdict::Absent(HubLoss(self.assign(None, status, EvidenceSource::Dps)))
+        Verdict::Absent(HubLoss(assign(self.input.device, self.mapping, None, status, EvidenceSource::Dps)))
     }
 
     /// Stores the status of the device's identity.
     fn change_status(&self, status: Status, evidence: EvidenceSource) -> Verdict {
-        match self.moving_member() {
-            Some(_) if status == Status::Assigned => Verdict::Moved(MemberEvent::Online),
-            _ => self.write(None, status, evidence),
-        }
+        change_status(self.input.device, self.mapping, self.input.move_kind, status, evidence)
     }
 
     /// Returns true if the record may override the mapping.
     ///
     /// DPS keeps the old record after an assignment or a switch, so a record must usually be newer. A mapping from DPS
-    /// or an import has no such decision to protect. Nor has a member that DPS has shown at its target: it has
-    /// registered again.
+    /// has no such decision to protect, and the hubs have already decided for an import. A member that DPS has shown at
+    /// its target has registered again.
     fn dps_takes_precedence(&self, updated: Option<Timestamp>) -> bool {
         let is_copied_from_azure =
             matches!(self.mapping.evidence.source, EvidenceSource::Import | EvidenceSource::Dps);
@@ -472,23 +474,7 @@ impl KnownDevice<'_> {
     }
 
     fn write(&self, hub: Option<&HubName>, status: Status, evidence: EvidenceSource) -> Verdict {
-        Verdict::Write(self.assign(hub, status, evidence))
-    }
-
-    fn assign(&self, hub: Option<&HubName>, status: Status, evidence: EvidenceSource) -> Box<Assign> {
-        Box::new(Assign {
-            device: self.input.device.clone(),
-            hub: hub.cloned(),
-            status: Some(status),
-            labels: None,
-            merge_labels: false,
-            provenance: None,
-            scope: None,
-            registration: None,
-            precondition: Precondition::Epoch(self.mapping.epoch),
-            origin: if hub.is_some() { Origin::Adopted } else { self.mapping.origin },
-            evidence,
-        })
+        Verdict::Write(assign(self.input.device, self.mapping, hub, status, evidence))
     }
 
     fn negative(&self, class: Option<DriftClass>, status: Option<Status>) -> Verdict {
@@ -505,6 +491,48 @@ impl KnownDevice<'_> {
             DriftSide { hub: mapped_hub.map(|hub| hub.name.clone()), status: Some(self.mapping.status) };
         Drift { class, ours, theirs: DriftSide { hub: hub.cloned(), status } }
     }
+}
+
+fn moving_member(mapping: &Mapping, move_kind: Option<MoveKind>) -> Option<Member> {
+    match move_kind? {
+        MoveKind::Staged | MoveKind::Late => None,
+        MoveKind::CutOver | MoveKind::Handover | MoveKind::Return => mapping.member,
+    }
+}
+
+fn change_status(
+    device: &DeviceId,
+    mapping: &Mapping,
+    move_kind: Option<MoveKind>,
+    status: Status,
+    evidence: EvidenceSource,
+) -> Verdict {
+    match moving_member(mapping, move_kind) {
+        Some(_) if status == Status::Assigned => Verdict::Moved(MemberEvent::Online),
+        _ => Verdict::Write(assign(device, mapping, None, status, evidence)),
+    }
+}
+
+fn assign(
+    device: &DeviceId,
+    mapping: &Mapping,
+    hub: Option<&HubName>,
+    status: Status,
+    evidence: EvidenceSource,
+) -> Box<Assign> {
+    Box::new(Assign {
+        device: device.clone(),
+        hub: hub.cloned(),
+        status: Some(status),
+        labels: None,
+        merge_labels: false,
+        provenance: None,
+        scope: None,
+        registration: None,
+        precondition: Precondition::Epoch(mapping.epoch),
+        origin: if hub.is_some() { Origin::Adopted } else { mapping.origin },
+        evidence,
+    })
 }
 
 /// Adopts a device that is not in the directory, if DPS knows it and a linked hub has it.

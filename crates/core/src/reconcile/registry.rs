@@ -1,14 +1,20 @@
 //! Locates a device by its identities in the hubs' registries.
 
-use super::{JudgeInput, ObservedIdentity, Verdict};
+use super::{HubFact, JudgeInput, ObservedIdentity, Verdict};
 use crate::{Hub, HubNo, Topology};
 
-/// A registry that the caller must query before a rule can decide.
-pub(super) struct Unread(HubNo);
+/// A read that the caller must make before a rule can decide.
+pub(super) enum Unread {
+    Registry(HubNo),
+    Twin(HubNo),
+}
 
 impl From<Unread> for Verdict {
-    fn from(Unread(hub): Unread) -> Self {
-        Self::QueryIdentity(hub)
+    fn from(unread: Unread) -> Self {
+        match unread {
+            Unread::Registry(hub) => Self::QueryIdentity(hub),
+            Unread::Twin(hub) => Self::QueryTwin(hub),
+        }
     }
 }
 
@@ -26,8 +32,15 @@ impl JudgeInput<'_> {
             Some(identity) => Ok(*identity),
             // A migration polls each member many times, which would spend the registry's small budget.
             None if !self.trigger.is_full_check() => Ok(ObservedIdentity::Unknown),
-            None => Err(Unread(hub)),
+            None => Err(Unread::Registry(hub)),
         }
+    }
+
+    pub(super) fn twin(&self, hub: HubNo) -> Result<HubFact, Unread> {
+        if self.identities.get(&hub) == Some(&ObservedIdentity::Missing) {
+            return Ok(HubFact::Lacks);
+        }
+        self.twins.get(&hub).copied().ok_or(Unread::Twin(hub))
     }
 
     /// Searches the linked hubs for the device's identity.

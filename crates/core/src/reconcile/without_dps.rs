@@ -66,7 +66,8 @@ mod tests {
 
     #[test]
     fn one_connection_or_one_enabled_identity_decides() {
-        let has = |status, is_connected| HubFact::Has(HubIdentity { is_connected, status });
+        let has =
+            |status, is_connected| HubFact::Has(HubIdentity { is_connected, last_active: None, status });
         let connected = has(IdentityStatus::Enabled, true);
         let enabled = has(IdentityStatus::Enabled, false);
         let disabled = has(IdentityStatus::Disabled, false);

@@ -6,7 +6,7 @@ use berth_azure::hub::{Configuration, ConnectionState, Identity, Service, Twin};
 use berth_azure::{AzureError, IfMatch, id};
 use berth_core::limits::HUB_PERCENT;
 use berth_core::reconcile::{HubFact, HubIdentity, IdentityStatus, ObservedIdentity};
-use berth_core::{DeviceId, Hub};
+use berth_core::{DeviceId, Hub, Timestamp};
 use serde_json::Value;
 
 use super::Azure;
@@ -16,7 +16,7 @@ use super::errors::{AzureApiError, classify_hub_error, hub_refusal, unless_missi
 use super::gate::{BudgetStatus, Gate, Priority};
 use super::listing::IdentityRow;
 use super::pages::Pages;
-use crate::node::budget::{BudgetKey, Rate};
+use crate::node::budget::{BudgetKey, Rate, millis};
 use crate::outcome::{FailureCause, HubRefusal, QueryError, QueryResult};
 
 const GET_IDENTITY: &str = "get identity";
@@ -86,6 +86,7 @@ impl Azure {
         let Some(found) = found else { return Ok(HubFact::Lacks) };
         let fact = HubFact::Has(HubIdentity {
             is_connected: found.connection_state == Some(ConnectionState::Connected),
+            last_active: activity(found.last_activity_time),
             status: identity_status(found.is_enabled(), found.status_reason.as_deref()),
         });
         // After a restore, no migration may know that this hub has markers.
@@ -115,6 +116,7 @@ impl Azure {
         let Some(twin) = self.twin(hub, device, priority).await? else { return Ok(HubFact::Lacks) };
         Ok(HubFact::Has(HubIdentity {
             is_connected: twin.connection_state == Some(ConnectionState::Connected),
+            last_active: activity(twin.last_activity_time),
             status: identity_status(twin.is_enabled(), twin.status_reason.as_deref()),
         }))
     }
@@ -339,6 +341,10 @@ fn identity_status(is_enabled: bool, reason: Option<&str>) -> IdentityStatus {
         _ if reason.is_none_or(str::is_empty) => IdentityStatus::Disabled,
         _ => IdentityStatus::Revoked,
     }
+}
+
+fn activity(time: Option<berth_azure::Timestamp>) -> Option<Timestamp> {
+    Some(Timestamp(millis(time?.since_unix()?)))
 }
 
 fn azure_id(device: &DeviceId) -> QueryResult<id::DeviceId> {

@@ -94,6 +94,13 @@ impl HubHealth {
         self.last_probe(no).responds
     }
 
+    /// Returns true if a recent probe has found the hub down. Nothing probes an emptied hub again, so that ends by itself.
+    pub(crate) fn is_down(&self, no: HubNo) -> bool {
+        let now = self.term.clock.monotonic();
+        let hubs = self.hubs.lock();
+        hubs.get(&no).is_some_and(|hub| hub.last.responds == Some(false) && now < hub.due + PROBE_INTERVAL)
+    }
+
     /// Returns true if the last probe could read a twin or the registry.
     pub fn is_readable(&self, no: HubNo) -> bool {
         self.last_probe(no).is_readable

@@ -56,6 +56,8 @@ pub(super) struct SweepRun {
     pub(super) stragglers: Mutex<Stragglers>,
     /// The length of each listing.
     pub(super) listed_rows: Mutex<BTreeMap<SweepTarget, usize>>,
+    /// The names in the listings that are being compared with the directory.
+    pub(super) listed: Mutex<Option<Arc<ListedNames>>>,
     pub(super) gaps: Mutex<Gaps>,
     /// Hashes in memory, over all current listings.
     hash_count: AtomicUsize,
@@ -98,6 +100,7 @@ pub(crate) async fn run_sweep(
         occasion,
         stragglers: Mutex::default(),
         listed_rows: Mutex::default(),
+        listed: Mutex::default(),
         gaps: Mutex::default(),
         hash_count: AtomicUsize::new(0),
         verified: Mutex::default(),
@@ -264,7 +267,8 @@ impl SweepRun {
             return Ok(());
         }
         self.update_report(|report| (report.phase, report.walked) = (SweepPhase::Walking, 0));
-        let mut listed = self.drop_untrusted(plans, listed, start_revision).await?;
+        let mut listed = Arc::new(self.drop_untrusted(plans, listed, start_revision).await?);
+        *self.listed.lock() = Some(Arc::clone(&listed));
         self.settle_stragglers(&listed);
         let mut page = 0;
         loop {
@@ -295,6 +299,7 @@ impl SweepRun {
             self.update_report(|report| report.walked += scanned as u64);
             self.verify_suspects(suspects).await?;
             if page >= end {
+                *self.listed.lock() = None;
                 return Ok(());
             }
             self.ensure_running()?;

@@ -17,6 +17,7 @@ use crate::enrollments::enforce::ENFORCE_READS;
 use crate::node::directory::has_dps;
 use crate::outcome::{FailureCause, Finding, Verification};
 use crate::term::drift::list::DriftAspect;
+use crate::term::sweep_results::SweepTarget;
 use crate::verify::device::VERIFY_WAIT_MAX;
 use crate::verify::scopes::Candidate;
 
@@ -168,6 +169,12 @@ impl SweepRun {
         device: &DeviceId,
         mapping: &Mapping,
     ) -> Result<Verification, SweepError> {
+        // A retirement needs an answer from every hub, and twin reads would spend the daily messages of other stamps.
+        if let Some(listed) = self.listed.lock().as_ref() {
+            let hubs = snapshot.topology().hubs().map(|hub| hub.no);
+            let unlisted = hubs.filter(|hub| listed.lacks(SweepTarget::Hub(*hub), device.as_str()));
+            self.term.absences.put_unlisted(device, mapping.epoch, unlisted.collect());
+        }
         let verify =
             || async { self.verifier.verify_now(trigger, device, mapping.epoch).await.into_result() };
         let verification = self

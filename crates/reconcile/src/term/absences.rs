@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use berth_consensus::raft::Clock;
-use berth_core::reconcile::{DPS_LAG_MS, ObservedRegistration, PROOF_KEPT_MS};
-use berth_core::{Backoff, DeviceId, Epoch, HubNo, Timestamp};
+use berth_core::reconcile::{DPS_LAG_MS, ObservedRegistration, PROOF_KEPT_MS, last_seen};
+use berth_core::{Backoff, DeviceId, Epoch, HubNo, Mapping, Timestamp};
 use parking_lot::Mutex;
 
 use crate::term::cache::{NEGATIVE_TTLS, NO_EPOCH};
@@ -37,6 +37,8 @@ pub(crate) struct Absences {
     proofs: Mutex<EpochCache<DeviceId, u64>>,
     /// The hub whose registry has just lacked the device.
     registry_misses: Mutex<EpochCache<DeviceId, HubNo>>,
+    /// The hubs whose listings have lacked a device that a sweep is verifying.
+    unlisted: Mutex<EpochCache<DeviceId, Vec<HubNo>>>,
     /// The registrations of the checks that wait for a registry, each with the time at which it expires.
     registrations: Mutex<EpochCache<DeviceId, (ObservedRegistration, u64)>>,
 }
@@ -48,6 +50,7 @@ impl Absences {
             absences: Mutex::default(),
             proofs: Mutex::default(),
             registry_misses: Mutex::default(),
+            unlisted: Mutex::default(),
             registrations: Mutex::default(),
         }
     }
@@ -121,6 +124,20 @@ impl Absences {
     /// Returns true if a check has missed the device, and DPS has shown no registration of it.
     pub(crate) fn lacks_record(&self, device: &DeviceId, epoch: Epoch) -> bool {
         self.absence(device, epoch, None).is_some_and(|absence| absence.registered.is_none())
+    }
+
+    /// Returns [`last_seen`] for a device that its mapped hub has lacked, and otherwise `None`.
+    pub(crate) fn last_seen(&self, device: &DeviceId, mapping: &Mapping) -> Option<Timestamp> {
+        let absence = self.absences.lock().get(device, mapping.epoch, self.clock.now_ms());
+        absence.map(|(absence, _)| last_seen(absence.registered, mapping))
+    }
+
+    pub(crate) fn put_unlisted(&self, device: &DeviceId, epoch: Epoch, hubs: Vec<HubNo>) {
+        self.unlisted.lock().put(device.clone(), epoch, hubs, PROOF_KEPT_MS, self.clock.now_ms());
+    }
+
+    pub(crate) fn unlisted(&self, device: &DeviceId, epoch: Epoch) -> Vec<HubNo> {
+        self.unlisted.lock().get(device, epoch, self.clock.now_ms()).map(|(hubs, _)| hubs).unwrap_or_default()
     }
 
     fn absence(&self, device: &DeviceId, epoch: Epoch, registered: Option<Timestamp>) -> Option<Absence> {

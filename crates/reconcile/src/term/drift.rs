@@ -60,7 +60,7 @@ impl Drifts {
         }
     }
 
-    /// Returns the other hub at which a sweep has found the device's identity connected.
+    /// Returns the other hub at which a check has found the device's identity in use.
     pub fn connected_at(&self, device: &DeviceId) -> Option<HubName> {
         let (_, entry) = self.of_device(device).into_iter().find(|(_, entry)| entry.is_connected)?;
         entry.drift.theirs.hub

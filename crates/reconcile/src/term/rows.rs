@@ -1,6 +1,8 @@
 //! Changes mappings from the rows of DPS's listings, in batches and without a read for each device.
 
-use berth_core::reconcile::{Identities, JudgeInput, ObservedRegistration, VerifyTrigger, judge_group_row};
+use berth_core::reconcile::{
+    Identities, JudgeInput, ObservedRegistration, Twins, VerifyTrigger, judge_group_row,
+};
 use berth_core::{Assign, Command, DeviceId, Epoch, Rejection, Scope, Timestamp};
 use berth_store::machine::Snapshot;
 
@@ -30,6 +32,7 @@ impl Term {
             move_kind: None,
             registration,
             identities: &Identities::new(),
+            twins: &Twins::new(),
             trigger: VerifyTrigger::Background,
             absent_ms: 0,
             now: Timestamp(self.clock.now_ms()),

@@ -267,9 +267,9 @@ impl Verifier {
         }
         let (finding, ttl_ms) = match verdict {
             Verdict::Write(assign) => return self.repair(query, *assign).await,
-            Verdict::Absent(loss) => return self.prove_hub_loss(query, &registration, loss, check).await,
+            Verdict::Absent(loss) => return self.prove_hub_loss(query, loss, check).await,
             Verdict::Moved(event) => return self.record_member_event(query, event).await,
-            Verdict::QueryIdentity(_) => {
+            Verdict::QueryIdentity(_) | Verdict::QueryTwin(_) => {
                 return Err(QueryError::temporary("the hub's response is inconclusive"));
             }
             // DPS names the mapped hub, but Berth cannot read it, because it has no credential or is offline. The hub has
@@ -353,9 +353,12 @@ impl Verifier {
     ) -> QueryResult<Option<Verification>> {
         let DeviceQuery { device, mapping, snapshot, .. } = query;
         // The record of a retired device outlasts a move, so another hub in it does not show where the device is.
-        let has_moved = registration
-            .assigned_hub(snapshot.topology(), device)
-            .is_some_and(|hub| mapping.hub != Some(hub) && !mapping.is_retired());
+        // Nor does a hub that lacks the device.
+        let has_moved = registration.assigned_hub(snapshot.topology(), device).is_some_and(|hub| {
+            mapping.hub != Some(hub)
+                && !mapping.is_retired()
+                && check.evidence.hub(hub) != Some(HubFact::Lacks)
+        });
         // No search is needed if the device's own scope explains the absence: it names another hub, or is assigning the
         // device. A member whose lookups have switched is absent until it registers, and its migration keeps checking it.
         if has_moved || *registration == ObservedRegistration::Assigning || is_in_transit(snapshot, mapping) {
@@ -520,7 +523,11 @@ fn is_missed(query: &DeviceQuery, verdict: &Verdict, evidence: &Evidence) -> boo
         // While DPS assigns the device, the app waits anyway, and needs no proof of an absence.
         Verdict::Negative { kind, .. } => *kind != NoHubReason::Enrolling,
         Verdict::Drift(drift) => drift.theirs.hub.is_none(),
-        Verdict::QueryIdentity(_) | Verdict::Write(_) | Verdict::Absent(_) | Verdict::Moved(_) => false,
+        Verdict::QueryIdentity(_)
+        | Verdict::QueryTwin(_)
+        | Verdict::Write(_)
+        | Verdict::Absent(_)
+        | Verdict::Moved(_) => false,
     }
 }
 

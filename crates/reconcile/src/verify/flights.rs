@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use berth_core::reconcile::{DriftClass, VerifyTrigger};
+use berth_core::reconcile::VerifyTrigger;
 use berth_core::{DeviceId, Epoch, Scope, ScopeNo};
 use tokio::time::Instant;
 
@@ -32,11 +32,6 @@ impl FlightResult {
             // The identity may be disabled at the hub that DPS names. Only the check of a revocation always reads that
             // hub.
             VerifyTrigger::Revocation => self.trigger.reads_assigned_hub(),
-            // While another scope and its hub are both down, a sweep only lists an absent device as `MISSING`. An event
-            // or an operator would retire it, so they need their own check.
-            VerifyTrigger::Reconcile if self.trigger.is_unattended() => {
-                self.verification.finding.drift().is_none_or(|drift| drift.class != DriftClass::Missing)
-            }
             // The shared check could retire the device too, so its finding of an absence needs no further check.
             _ if trigger.may_retire() && self.trigger.may_retire() => true,
             // A migration's poll has not read the hubs, so it cannot show a deleted or disabled identity.
@@ -54,6 +49,11 @@ impl DeviceQuery {
 /// Returns the key for a device without a registration ID. Such IDs have no spaces, so the keys cannot collide.
 pub(super) fn device_flight_key(device: &DeviceId) -> FlightKey {
     (ScopeNo(0), format!("device {device}"))
+}
+
+/// Returns the key for a read of a retired device's hub.
+pub(super) fn return_flight_key(device: &DeviceId) -> FlightKey {
+    (ScopeNo(0), format!("retired {device}"))
 }
 
 impl Verifier {

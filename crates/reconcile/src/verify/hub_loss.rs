@@ -21,7 +21,6 @@ impl Verifier {
     pub(super) async fn prove_hub_loss(
         &self,
         query: &DeviceQuery,
-        registration: &ObservedRegistration,
         loss: HubLoss,
         check: &mut Check,
     ) -> QueryResult<Verification> {
@@ -33,13 +32,31 @@ impl Verifier {
         };
         // The device may have registered through a scope that is down. A retirement would outrank that older registration
         // for good, so the device is listed as `MISSING` until the scope answers.
-        if let Some(theirs) = self.find_in_unread_scopes(query, registration, check).await {
+        if let Some(theirs) = self.find_in_unread_scopes(query, check).await {
             self.note_miss(device, mapping.epoch, check);
             let drift = Drift { class: DriftClass::Missing, ours: directory_side(snapshot, mapping), theirs };
             return Ok(self.record_finding(query, mapping.epoch, absent(Some(drift))));
         }
         check.evidence.require_second_reading();
-        let verification = self.complete_absence(query, check, absent(None)).await?;
+        let was_proven = self.standing_proof(device, mapping.epoch).is_some();
+        let mut verification = self.complete_absence(query, check, absent(None)).await?;
+        if may_retire
+            && matches!(verification.conclusion, Some((Conclusion::Gone(gone), _)) if gone.is_repeated())
+        {
+            if check.evidence.has_record() {
+                // An app's own check would end here, so it must not wait for the search.
+                self.cache_finding(device, mapping.epoch, verification.clone());
+            } else if !was_proven {
+                // An app's own check would search the hubs too, so this proof is not complete yet.
+                self.term.absences.forget_proof(device);
+            }
+            if let Some(hub) = self.find_identity_in_use(query, check).await? {
+                self.list_identity_in_use(query, hub);
+                // The device may have just registered there. A new first miss makes the leader read DPS after its lag.
+                self.term.absences.forget(device);
+                verification = self.complete_absence(query, check, absent(None)).await?;
+            }
+        }
         let readings = check.readings(snapshot.topology(), mapping);
         match &verification.conclusion {
             Some((Conclusion::Gone(gone), _)) if gone.is_repeated() => {
@@ -89,7 +106,7 @@ impl Verifier {
                 return query.trigger.may_retire();
             }
             // Without a record, the judge reads every linked hub.
-            !names_hub && query.scope.linked_hubs.contains(&hub)
+            !names_hub && query.scope.linked_hubs.contains(&hub) && !self.health.is_down(hub)
         };
         check.evidence.add_earlier_miss();
         self.search_linked_hubs(query, is_needed, &mut check.evidence).await

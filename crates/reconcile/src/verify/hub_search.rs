@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use berth_core::reconcile::{Evidence, HubFact, Source};
+use berth_core::reconcile::{Evidence, HubFact, Source, VerifyTrigger};
 use berth_core::{DeviceId, Hub, Topology};
 use futures_util::future::join_all;
 
@@ -11,7 +11,7 @@ use super::check::Check;
 use crate::azure::gate::Priority;
 use crate::outcome::{FailureCause, QueryError, QueryResult};
 
-const HUB_WAIT_MAX: Duration = Duration::from_secs(2);
+pub(super) const HUB_WAIT_MAX: Duration = Duration::from_secs(2);
 
 impl Verifier {
     /// Returns true if a proof of absence needs no reading of this hub.
@@ -20,6 +20,15 @@ impl Verifier {
     /// needed such a hub, no app would get a final answer for a deleted device.
     pub(super) fn is_exempt(&self, topology: &Topology, hub: &Hub) -> bool {
         topology.is_offline(hub) || !self.term.azure.has_credential(hub)
+    }
+
+    /// Fails at once for a hub that is known to be down. A consumer takes one event at a time, so each wait for such a
+    /// hub would delay the events of every stamp.
+    pub(super) fn check_responds(&self, hub: &Hub) -> QueryResult<()> {
+        if self.health.is_down(hub.no) {
+            return Err(silent_hub());
+        }
+        Ok(())
     }
 
     /// Like [`Self::search_hubs`], as the last reading of a proof of absence.
@@ -63,7 +72,7 @@ impl Verifier {
         Ok(failure)
     }
 
-    async fn search_hub(&self, hub: &Hub, device: &DeviceId) -> QueryResult<HubFact> {
+    pub(super) async fn search_hub(&self, hub: &Hub, device: &DeviceId) -> QueryResult<HubFact> {
         // A hub that is listed as having the device must answer. Any other hub is asked for the twin, which spares its
         // registry's budget, and only briefly, so that one silent hub does not hold up every check.
         if self.is_listed_at(hub, device) {
@@ -109,6 +118,19 @@ impl Verifier {
                 && drift.theirs.hub.as_ref() == Some(&hub.name)
         })
     }
+}
+
+pub(super) fn silent_hub() -> QueryError {
+    QueryError::temporary("it does not answer Berth's probes")
+}
+
+/// Turns the failure of a hub into that of a check which the leader repeats. A sweep need not wait and retry it.
+pub(super) fn postponed(trigger: VerifyTrigger, error: QueryError) -> QueryError {
+    if error.cause.is_budget_spent() {
+        return error;
+    }
+    let error = QueryError::temporary(error.problem);
+    if trigger.is_unattended() { QueryError { retry_after: Duration::ZERO, ..error } } else { error }
 }
 
 /// Adds the next step to the failure of a hub that keeps an absence unproven.

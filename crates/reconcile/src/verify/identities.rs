@@ -3,12 +3,12 @@
 use berth_core::migration::MoveKind;
 use berth_core::reconcile::{
     DriftClass, Evidence, HubFact, Identities, JudgeInput, ObservedIdentity, ObservedRegistration, Source,
-    Verdict, judge,
+    Twins, Verdict, judge,
 };
 use berth_core::{Hub, HubNo, Mapping, RepairRule, Scope, Status, Timestamp, Topology};
 
 use super::Verifier;
-use super::hub_search::unread_hub;
+use super::hub_search::{postponed, silent_hub, unread_hub};
 use super::priority::priority_of;
 use crate::azure::gate::Priority;
 use crate::ids::DeviceQuery;
@@ -60,6 +60,7 @@ impl Verifier {
             },
             registration,
             identities: &Identities::new(),
+            twins: &Twins::new(),
             trigger: query.trigger,
             absent_ms: self.term.absences.absent_ms(
                 &query.device,
@@ -99,7 +100,7 @@ impl Verifier {
         }
     }
 
-    /// Returns a verdict other than [`Verdict::QueryIdentity`]. It reads each hub at most once.
+    /// Returns a verdict that asks for no further read. It reads each registry and each twin at most once.
     pub(super) async fn judge_with_hubs(
         &self,
         topology: &Topology,
@@ -107,9 +108,13 @@ impl Verifier {
         evidence: &mut Evidence,
     ) -> QueryResult<(Verdict, Proof)> {
         loop {
-            let case = JudgeInput { identities: &evidence.identities(), ..case };
+            let case = JudgeInput { identities: &evidence.identities(), twins: &evidence.twins(), ..case };
             let no = match judge(topology, &case) {
                 Verdict::QueryIdentity(no) => no,
+                Verdict::QueryTwin(no) => {
+                    evidence.add_hub(no, Source::Twin, self.read_use(topology, no, &case).await?);
+                    continue;
+                }
                 verdict => return Ok((verdict, proof(topology, &case))),
             };
             let hub = topology.hub(no).ok_or_else(QueryError::superseded)?;
@@ -166,6 +171,24 @@ impl Verifier {
             && may_be_at_offline_source(&self.term.directory.newest(), mapping)
     }
 
+    /// Reads a twin for the judge. A failure keeps the mapping, and the leader repeats the check.
+    async fn read_use(&self, topology: &Topology, no: HubNo, case: &JudgeInput<'_>) -> QueryResult<HubFact> {
+        let hub = topology.hub(no).ok_or_else(QueryError::superseded)?;
+        if self.is_exempt(topology, hub) {
+            return Ok(HubFact::Exempt);
+        }
+        let read = async {
+            self.check_responds(hub)?;
+            self.search_hub(hub, case.device).await
+        };
+        read.await.map_err(|error| {
+            if case.trigger.is_full_check() {
+                self.queue_repeat(case.device, case.trigger, None);
+            }
+            postponed(case.trigger, unread_hub(hub, error))
+        })
+    }
+
     async fn read_identity(
         &self,
         topology: &Topology,
@@ -182,6 +205,9 @@ impl Verifier {
         };
         let is_report = case.trigger.follows_hub_miss();
         let result = match case.mapping {
+            _ if case.trigger.may_retire() && !is_mapped && !is_assigned && self.health.is_down(hub.no) => {
+                Err(postponed(case.trigger, unread_hub(hub, silent_hub())))
+            }
             // A hub also answers "not found" for a disabled device. So the report can replace an unreadable registry only
             // for an assigned device. Otherwise apps would wait for a revoked one as if it were registering.
             Some(mapping) if is_report && is_mapped && mapping.status == Status::Assigned => {

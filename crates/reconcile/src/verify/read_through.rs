@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use berth_core::reconcile::{
     DRIFT_TTL_MS, Drift, DriftClass, DriftSide, Evidence, Identities, JudgeInput, NEGATIVE_TTL_MS,
-    NoHubReason, ObservedRegistration, Verdict, VerifyTrigger,
+    NoHubReason, ObservedRegistration, Twins, Verdict, VerifyTrigger,
 };
 use berth_core::{Command, DeviceId, RegistrationId, Rejection, Scope, ScopeNo, Timestamp};
 use berth_proto::convert::{absence_message, drift_message};
@@ -192,6 +192,7 @@ impl Verifier {
             move_kind: None,
             registration: &registration,
             identities: &Identities::new(),
+            twins: &Twins::new(),
             trigger: search.trigger,
             absent_ms: 0,
             now: Timestamp(self.term.clock.now_ms()),
@@ -224,7 +225,11 @@ impl Verifier {
                 self.cache_search(&search, Finding::Negative { kind, drift }, remember_ms)
             }
             // `judge` never returns these for a device without a mapping.
-            Verdict::Confirmed | Verdict::QueryIdentity(_) | Verdict::Absent(_) | Verdict::Moved(_) => {
+            Verdict::Confirmed
+            | Verdict::QueryIdentity(_)
+            | Verdict::QueryTwin(_)
+            | Verdict::Absent(_)
+            | Verdict::Moved(_) => {
                 self.cache_search(&search, Finding::negative(NoHubReason::Unknown), NEGATIVE_TTL_MS)
             }
         })

@@ -10,6 +10,7 @@ use futures_util::future::BoxFuture;
 
 use super::Verifier;
 use super::check::seen_at;
+use super::returns::leaves_retired;
 use crate::outcome::{FailureCause, Finding, RETRY_DELAY};
 
 /// This is shorter than a report's wait, because the mapping is a valid fallback.
@@ -27,8 +28,18 @@ impl Verifier {
         epoch: Epoch,
     ) -> BoxFuture<'a, Result<bool, ApiError>> {
         Box::pin(async move {
+            let is_cached = self.term.cache.verification(device, epoch).is_some();
             let result = self.verify_for(VerifyTrigger::Lookup, device, epoch, RECHECK_WAIT_MAX).await;
             let Ok(Some(mapping)) = self.term.mapping(device) else { return Ok(true) };
+            // A check that has just succeeded has read the hub itself.
+            let is_unread = is_cached || matches!(result.finding, Finding::NotVerified { .. });
+            if mapping.is_retired()
+                && is_unread
+                && leaves_retired(&result.finding)
+                && self.has_returned(device, epoch).await
+            {
+                return Ok(true);
+            }
             let is_new = mapping.hub.is_none();
             // A sweep or an event may have seen the device at another hub, as after an operator has carried it there.
             let listed = self.term.drifts.of_device(device).into_iter();

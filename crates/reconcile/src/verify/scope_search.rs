@@ -18,7 +18,7 @@ use crate::outcome::{Finding, QueryError, QueryResult, Verification};
 /// Scopes that do not respond must not delay a report beyond its deadline.
 const SCOPES_WAIT_MAX: Duration = Duration::from_secs(3);
 /// An event has already waited for the silent scope, and its caller waits only for [`super::device::VERIFY_WAIT_MAX`].
-const UNREAD_HUBS_WAIT_MAX: Duration = Duration::from_millis(500);
+const UNREAD_HUBS_WAIT_MAX: Duration = Duration::from_millis(400);
 
 impl Verifier {
     /// Returns `None` if no scope has a registration that counts. `check` then says what the scopes have shown.
@@ -69,7 +69,6 @@ impl Verifier {
     pub(super) async fn find_in_unread_scopes(
         &self,
         query: &DeviceQuery,
-        registration: &ObservedRegistration,
         check: &mut Check,
     ) -> Option<DriftSide> {
         let topology = query.snapshot.topology();
@@ -78,7 +77,7 @@ impl Verifier {
             self.term.clock.instant() + if is_sweep { SCOPES_WAIT_MAX } else { UNREAD_HUBS_WAIT_MAX };
         for hub in check.evidence.unread_scope_hubs().into_iter().filter_map(|no| topology.hub(no)) {
             // The mapped hub is known to lack the device. An offline hub may be a standby, with a copy of every identity.
-            if query.mapping.hub == Some(hub.no) || topology.is_offline(hub) {
+            if query.mapping.hub == Some(hub.no) || topology.is_offline(hub) || self.health.is_down(hub.no) {
                 continue;
             }
             let read = self.term.azure.registry_fact(hub, &query.device, Priority::Spare);
@@ -88,14 +87,8 @@ impl Verifier {
                     let status = fact.status();
                     return Some(DriftSide { hub: status.map(|_| hub.name.clone()), status });
                 }
-                // Both the scope and its hub are down. That outage of another stamp must not hide a deletion, so a
-                // device with a record is retired. It returns when the scope answers, because the two records are
-                // compared. Without a record, the retirement would outrank that scope's registration for good, so a
-                // sweep keeps the device.
-                _ if is_sweep && registration.is_absent() => {
-                    return Some(DriftSide::default());
-                }
-                _ => {}
+                // The search before the retirement decides about a hub that does not answer.
+                Ok(Err(_)) | Err(_) => {}
             }
         }
         None

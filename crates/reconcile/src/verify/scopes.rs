@@ -2,7 +2,7 @@
 
 use berth_core::reconcile::{
     DRIFT_TTL_MS, Drift, DriftSide, Evidence, HubFact, Identities, JudgeInput, ObservedRegistration,
-    OtherScope, Source, Verdict, VerifyTrigger, judge_other_scope, last_assignment,
+    OtherScope, Source, Twins, Verdict, VerifyTrigger, judge_other_scope, last_assignment,
 };
 use berth_core::{
     Command, DeviceId, HubNo, Learn, Mapping, RegistrationId, Rejection, Scope, Timestamp, Topology,
@@ -79,6 +79,7 @@ impl Verifier {
             move_kind: None,
             registration: record,
             identities: &Identities::new(),
+            twins: &Twins::new(),
             trigger: VerifyTrigger::Background,
             absent_ms: 0,
             now: Timestamp(self.term.clock.now_ms()),

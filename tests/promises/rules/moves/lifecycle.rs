@@ -7,7 +7,7 @@ use berth_core::migration::{
     ROLLBACK_WINDOW_SECONDS, Ramp, Selector, Target, WaveSize, device_digest, next_step,
 };
 use berth_core::reconcile::{
-    DriftClass, Identities, JudgeInput, ObservedRegistration, Verdict, VerifyTrigger, judge,
+    DriftClass, Identities, JudgeInput, ObservedRegistration, Twins, Verdict, VerifyTrigger, judge,
 };
 use berth_core::{
     Assign, ChunkNo, Command, DeviceId, EvidenceSource, HubName, HubPatch, MemberEvent, MemberUpdate,
@@ -480,6 +480,7 @@ fn report_does_not_undo_immediate_rollback() {
         move_kind: None,
         registration: &registration,
         identities: &Identities::new(),
+        twins: &Twins::new(),
         trigger: VerifyTrigger::Report,
         now: bed.now,
     };

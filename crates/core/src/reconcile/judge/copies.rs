@@ -2,13 +2,27 @@
 //!
 //! A standby has a copy of every identity, and a lost hub returns with leftovers.
 
-use super::KnownDevice;
-use crate::reconcile::{DriftClass, JudgeInput, Verdict};
-use crate::{Hub, MemberEvent, Origin, Status, Topology};
+use super::{KnownDevice, change_status};
+use crate::migration::MoveKind;
+use crate::reconcile::{DriftClass, HubFact, JudgeInput, Verdict};
+use crate::{DeviceId, EvidenceSource, Hub, Mapping, MemberEvent, Origin, Status, Topology};
 
 /// Judges the only hub that shows a device connected. Returns `None` if the verdict of [`super::judge`] still applies.
 pub fn judge_connection(topology: &Topology, input: &JudgeInput<'_>, hub: &Hub) -> Option<Verdict> {
     KnownDevice { topology, input, mapping: input.mapping? }.judge_connection(hub)
+}
+
+/// Judges the mapped hub of a retired device without DPS's record. Returns `None` if the retirement stands.
+pub fn judge_return(
+    device: &DeviceId,
+    mapping: &Mapping,
+    move_kind: Option<MoveKind>,
+    fact: HubFact,
+) -> Option<Verdict> {
+    let status = fact.status()?;
+    // See `may_have_retired_copy`.
+    let may_be_copy = mapping.is_retired_elsewhere() && !fact.is_connected();
+    (!may_be_copy).then(|| change_status(device, mapping, move_kind, status, EvidenceSource::Dps))
 }
 
 impl KnownDevice<'_> {

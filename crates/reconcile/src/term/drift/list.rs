@@ -47,7 +47,7 @@ pub struct DriftEntry {
     pub registration: Option<RegistrationId>,
     /// The other device that the registration names.
     pub rival: Option<DeviceId>,
-    /// The identity at the other hub was connected, so a record that names the mapped hub cannot refute this entry.
+    /// The identity at the other hub was connected or in use, so a record that names the mapped hub cannot refute this entry.
     pub is_connected: bool,
     /// The mapped hub had an identity too, and DPS named that hub.
     pub is_second: bool,

@@ -7,7 +7,7 @@ use berth_core::migration::{
 };
 use berth_core::model::Model;
 use berth_core::reconcile::{
-    JudgeInput, ObservedIdentity, ObservedRegistration, Verdict, VerifyTrigger, judge,
+    JudgeInput, ObservedIdentity, ObservedRegistration, Twins, Verdict, VerifyTrigger, judge,
 };
 use berth_core::{
     Assign, ChunkNo, Command, DeviceId, Epoch, EvidenceSource, HubName, HubNo, HubPatch, Mapping,
@@ -215,6 +215,7 @@ impl ModelDirectory {
             move_kind: mapping.as_ref().and_then(move_kind),
             registration,
             identities: &identities,
+            twins: &Twins::new(),
             trigger,
             now: self.now,
         };

@@ -94,6 +94,7 @@ impl MemberModel {
             }
             Verdict::Confirmed
             | Verdict::QueryIdentity(_)
+            | Verdict::QueryTwin(_)
             | Verdict::Absent(_)
             | Verdict::Negative { .. } => {}
         }

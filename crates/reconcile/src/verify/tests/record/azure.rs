@@ -136,13 +136,20 @@ impl ScriptedAzure {
 fn document(identity: Identity) -> Option<Value> {
     let (status, reason, connection) = match identity {
         Identity::Missing => return None,
-        Identity::Asleep => ("enabled", None, "Disconnected"),
+        Identity::Asleep | Identity::Active => ("enabled", None, "Disconnected"),
         Identity::Connected => ("enabled", None, "Connected"),
         Identity::Disabled | Identity::Hidden => ("disabled", None, "Disconnected"),
         Identity::Revoked => ("disabled", Some("stolen"), "Disconnected"),
         Identity::Marked => ("disabled", Some(MOVE_MARKER), "Disconnected"),
     };
-    Some(json!({ "deviceId": "d", "status": status, "statusReason": reason, "connectionState": connection }))
+    let active = if identity == Identity::Active { "2200-01-01T00:00:00Z" } else { "0001-01-01T00:00:00Z" };
+    Some(json!({
+        "deviceId": "d",
+        "status": status,
+        "statusReason": reason,
+        "connectionState": connection,
+        "lastActivityTime": active,
+    }))
 }
 
 impl AzureApi for ScriptedAzure {

@@ -136,6 +136,8 @@ pub(super) struct Hub {
 pub(super) enum Identity {
     Missing,
     Asleep,
+    /// Asleep, but active since any record.
+    Active,
     Connected,
     Disabled,
     /// Disabled, with a reason.

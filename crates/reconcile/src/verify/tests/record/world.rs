@@ -6,13 +6,15 @@ use std::fmt;
 
 use berth_core::Status;
 
-use super::case::Identity::{Asleep, Connected, Missing};
+use super::case::Identity::{Active, Asleep, Connected, Missing};
 use super::case::{A, B, Budget, Case, Fault, Mapped, Move, Record};
 
 /// DPS shows each change this late.
 const LAG_MS: u64 = 4_800;
 /// A device that registers has no identity for this long.
 const GAP_MS: u64 = 3_000;
+/// A late registration ends at this time.
+const LATE_MS: u64 = 4_500;
 pub(super) const CALLER_STARTS_MS: u64 = 1_000;
 
 #[derive(Debug, Clone, Copy)]
@@ -39,16 +41,34 @@ pub(super) enum Truth {
     Retried,
     /// An operator has copied its identity to `b`, given it that host name, and deleted the old identity.
     Carried,
+    /// The same, and it has gone to sleep at `b`.
+    CarriedAsleep,
+    /// It was carried from `b` and imported at `a`, where it sleeps. Its record still names `b`.
+    CarriedAndImported,
+    /// The same, and `b` has a leftover.
+    CarriedAndImportedWithLeftover,
+    /// It had moved to `b` before a stale list was imported. `a` has a leftover.
+    ImportedStale,
+    /// A script has deleted its identity. It registers at `b` just before the second reading, and DPS shows that late.
+    RegistersLate,
     /// A second scope has moved it to `b`.
     InSecondScope,
+    /// The same, and its own record is deleted. No scope links `b`.
+    InSecondScopeWithoutRecord,
     /// It sleeps at a lost hub, which this migration has left.
     AtLostHub(Move),
     /// The same for a device without DPS.
     WithoutDpsAtLostHub(Move),
     /// It was retired, and has registered at `b`.
     Returned,
+    /// It was retired, and its identity at `a` is restored just after the earlier check.
+    Restored,
     Deleted,
     DeletedWithRecord,
+    /// `b` has an unused copy.
+    DeletedWithLeftover,
+    /// It was deleted at `b` before a stale list was imported.
+    DeletedAndImportedStale,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq)]
@@ -69,10 +89,11 @@ pub(super) enum Trouble {
     OldHubDown,
     NewHubDown,
     NewHubWithoutCredential,
+    /// The second scope and `b` are down.
+    SecondStampDown,
 }
 
 pub(super) fn all() -> Vec<World> {
-    use Trouble::{DpsDown, DpsSpent, NewHubDown, NewHubWithoutCredential, OldHubDown, SecondScopeDown};
     let truths = [
         Truth::AtHome,
         Truth::Moved,
@@ -81,16 +102,33 @@ pub(super) fn all() -> Vec<World> {
         Truth::MovedWithoutRecord,
         Truth::Retried,
         Truth::Carried,
+        Truth::CarriedAsleep,
+        Truth::CarriedAndImported,
+        Truth::CarriedAndImportedWithLeftover,
+        Truth::ImportedStale,
+        Truth::RegistersLate,
         Truth::InSecondScope,
+        Truth::InSecondScopeWithoutRecord,
         Truth::AtLostHub(Move::Evacuated),
         Truth::AtLostHub(Move::EvacuatedAndCutOver),
         Truth::WithoutDpsAtLostHub(Move::EvacuatedAndCutOver),
         Truth::WithoutDpsAtLostHub(Move::RolledBackBlindly),
         Truth::Returned,
+        Truth::Restored,
         Truth::Deleted,
         Truth::DeletedWithRecord,
+        Truth::DeletedWithLeftover,
+        Truth::DeletedAndImportedStale,
     ];
-    let troubles = [DpsDown, DpsSpent, SecondScopeDown, OldHubDown, NewHubDown, NewHubWithoutCredential];
+    let troubles = [
+        Trouble::DpsDown,
+        Trouble::DpsSpent,
+        Trouble::SecondScopeDown,
+        Trouble::OldHubDown,
+        Trouble::NewHubDown,
+        Trouble::NewHubWithoutCredential,
+        Trouble::SecondStampDown,
+    ];
     let mut worlds = Vec::new();
     for truth in truths {
         for earlier in [None, Some(Caller::Event), Some(Caller::Sweep), Some(Caller::Report)] {
@@ -107,7 +145,8 @@ impl World {
     /// Returns what Azure shows at this time.
     pub(super) fn at(&self, ms: u64) -> Case {
         let mut case = self.truth.at(ms);
-        case.scopes[1].exists |= self.trouble == Some(Trouble::SecondScopeDown);
+        case.scopes[1].exists |=
+            matches!(self.trouble, Some(Trouble::SecondScopeDown | Trouble::SecondStampDown));
         match self.trouble {
             Some(Trouble::NewHubWithoutCredential) => case.hubs[B].has_credential = false,
             _ if ms < CALLER_STARTS_MS => {}
@@ -116,6 +155,10 @@ impl World {
             Some(Trouble::SecondScopeDown) => case.scopes[1].fault = Fault::Down,
             Some(Trouble::OldHubDown) => case.hubs[A].fault = Fault::Down,
             Some(Trouble::NewHubDown) => case.hubs[B].fault = Fault::Down,
+            Some(Trouble::SecondStampDown) => {
+                case.scopes[1].fault = Fault::Down;
+                case.hubs[B].fault = Fault::Down;
+            }
             None => {}
         }
         case
@@ -134,6 +177,7 @@ impl Truth {
             Some(..GAP_MS) => Record::Assigning,
             Some(_) => Record::New(B),
         };
+        let imported = Case { mapping: Mapped::ByImport, ..Case::default() };
         match self {
             Self::AtHome => case,
             Self::Moved => case.azure(late(Record::Old(A)), at_b),
@@ -142,6 +186,27 @@ impl Truth {
             Self::MovedWithoutRecord => case.azure(assigning(LAG_MS, Record::Unused), arriving),
             Self::Retried => case.azure(assigning(LAG_MS, Record::Failed(Some(A))), arriving),
             Self::Carried => case.azure(Record::Old(A), at_b),
+            Self::CarriedAsleep => case.azure(Record::Old(A), [Missing, Active, Missing]),
+            Self::CarriedAndImported => imported.azure(Record::Old(B), [Active, Missing, Missing]),
+            Self::CarriedAndImportedWithLeftover => imported.azure(Record::Old(B), [Active, Asleep, Missing]),
+            Self::ImportedStale => imported.azure(Record::Old(B), [Asleep, Connected, Missing]),
+            Self::RegistersLate => match ms.checked_sub(LATE_MS) {
+                None => case.azure(Record::Old(A), nowhere),
+                Some(..LAG_MS) => case.azure(Record::Old(A), at_b),
+                Some(_) => case.azure(Record::New(B), at_b),
+            },
+            Self::InSecondScopeWithoutRecord => {
+                let mut case = case.azure(Record::Unused, at_b);
+                case.add_scope(late(Record::NotEnrolled));
+                case.hubs[B].is_linked = false;
+                case
+            }
+            Self::Restored => {
+                let identities = if ms == 0 { nowhere } else { [Asleep, Missing, Missing] };
+                Case { status: Status::Unassigned, ..case }.azure(Record::Old(A), identities)
+            }
+            Self::DeletedWithLeftover => case.azure(Record::Old(A), [Missing, Asleep, Missing]),
+            Self::DeletedAndImportedStale => imported.azure(Record::Old(B), nowhere),
             Self::InSecondScope => {
                 let mut case = case.azure(Record::Old(A), at_b);
                 case.add_scope(late(Record::NotEnrolled));
