@@ -49,7 +49,10 @@ pub(crate) fn fan_out<'a, T: Send + 'a>(
 
 /// Returns true if the directory is sure that the device has no hub, and DPS is not assigning one.
 pub(crate) fn is_unmapped(no_hub: &NoHub) -> bool {
-    no_hub.confirmed && !matches!(no_hub.kind, NegativeKind::Enrolling | NegativeKind::Disabled)
+    // Read-through can find a disabled enrollment for a device without a mapping. An app that revokes the device must
+    // still reach its identity, which only a search finds.
+    let keeps_hub = no_hub.kind == NegativeKind::Disabled && no_hub.epoch != 0;
+    no_hub.confirmed && no_hub.kind != NegativeKind::Enrolling && !keeps_hub
 }
 
 impl Proxy {
@@ -241,7 +244,7 @@ impl Proxy {
         no_hub: &NoHub,
         deadline: Instant,
     ) -> Result<Option<String>, GatewayError> {
-        if !no_hub.confirmed || (no_hub.epoch == 0 && no_hub.kind != NegativeKind::Disabled) {
+        if !no_hub.confirmed || no_hub.epoch == 0 {
             return Ok(None);
         }
         let device = Some(get_request::Device::DeviceId(no_hub.device_id.clone()));
