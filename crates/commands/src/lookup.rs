@@ -6,7 +6,7 @@ pub(crate) mod row;
 use std::collections::BTreeMap;
 
 use berth_client::v1::lookup_request::Device;
-use berth_client::{Client, Error, v1};
+use berth_client::{Client, Error, v1, with_problem};
 use berth_json::lookup::{Lookup, batch_rows};
 use berth_json::topology::Endpoints;
 use clap::Args;
@@ -62,8 +62,12 @@ pub async fn run(common: &GlobalArgs, args: LookupArgs, screen: &mut Screen) -> 
     }
     let columns = columns(args.routing);
     if let ([id], false) = (args.ids.as_slice(), args.stdin) {
-        let row = lookup_one(&client, &args, id, screen.format).await?;
-        return print_one(&columns, &row, screen);
+        let (row, doubt) = with_problem(lookup_one(&client, &args, id, screen.format)).await;
+        let doubt =
+            doubt.map(|doubt| format!("; this stored status is unverified, so the device may work: {doubt}"));
+        let doubt = doubt.unwrap_or_default();
+        let row = row.map_err(|failure| Failure { message: failure.message + &doubt, ..failure })?;
+        return print_one(&columns, &row, &doubt, screen);
     }
     if args.registration_id {
         return lookup_all(&args, &columns, screen, async |ids| {
@@ -74,13 +78,13 @@ pub async fn run(common: &GlobalArgs, args: LookupArgs, screen: &mut Screen) -> 
     lookup_all(&args, &columns, screen, async |ids| lookup_batch(&client, &args, ids).await).await
 }
 
-fn print_one(columns: &[Column<Row>], row: &Row, screen: &mut Screen) -> Result<u8, Failure> {
+fn print_one(columns: &[Column<Row>], row: &Row, doubt: &str, screen: &mut Screen) -> Result<u8, Failure> {
     screen.print_row(columns, row)?;
     let summary = row.summary();
     // A pipeline hides the exit code, and `jq -r .hub` would silently print `null`.
     if summary.hub.is_none() && screen.format != Format::Table {
         let (id, status) = (summary.device_id, summary.status);
-        screen.print_diagnostic(&format!("no hub for device `{id}`: its status is {status}"));
+        screen.print_diagnostic(&format!("no hub for device `{id}`: its status is {status}{doubt}"));
     }
     Ok(summary.exit_code())
 }

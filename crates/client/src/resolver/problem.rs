@@ -10,6 +10,9 @@ tokio::task_local! {
 /// Runs one call of [`Resolver::with_device`](crate::Resolver::with_device), and also returns the problem of its last
 /// report, such as an outage of DPS. The text is for logs, and can name the files of a node.
 ///
+/// Around a single lookup that finds no hub, such as [`Client::lookup`](crate::Client::lookup), it returns why the node
+/// doubts the stored status.
+///
 /// ```no_run
 /// # async fn example(call: impl Future<Output = Result<(), berth_client::DeviceError<std::io::Error>>>) {
 /// if let (Err(error), Some(problem)) = berth_client::with_problem(call).await {
@@ -25,7 +28,7 @@ pub async fn with_problem<F: Future>(call: F) -> (F::Output, Option<String>) {
     PROBLEM.scope(RefCell::default(), call).await
 }
 
-pub(super) fn note_answer(problem: &str) {
+pub(crate) fn note_answer(problem: &str) {
     let _ = PROBLEM.try_with(|last| last.replace(Some(problem.to_owned())));
 }
 

@@ -9,7 +9,8 @@ use berth_proto::method::{Caller, Kind, Method};
 use futures_util::future::BoxFuture;
 use tokio::sync::mpsc;
 
-use crate::error::Error;
+use crate::error::{AttemptError, Error};
+use crate::resolver::problem;
 use crate::transport::call::{CallError, CallKind, Client};
 use crate::transport::node::Node;
 use crate::transport::request::{AnyResponse, Request, Write};
@@ -88,7 +89,11 @@ impl Client {
 
     fn read<'a>(&'a self, kind: CallKind<'a>, request: Request) -> Pending<'a> {
         Box::pin(async move {
-            let (response, _) = self.run(kind, &request).await.map_err(CallError::into_error)?;
+            let result = self.run(kind, &request).await;
+            if let Err(CallError::Final(AttemptError { doubt: Some(doubt), .. })) = &result {
+                problem::note_answer(doubt);
+            }
+            let (response, _) = result.map_err(CallError::into_error)?;
             Ok(response)
         })
     }

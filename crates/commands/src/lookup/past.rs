@@ -53,7 +53,7 @@ pub(super) async fn run(
     };
     let columns = &columns(false)[..COLUMN_COUNT];
     let code = match (args.ids.len(), args.stdin) {
-        (1, false) => print_one(columns, &look_up(args.ids.clone()).await?[0], screen)?,
+        (1, false) => print_one(columns, &look_up(args.ids.clone()).await?[0], "", screen)?,
         _ => lookup_all(args, columns, screen, look_up).await?,
     };
     let time = position.time_text().map(|time| format!("{time}, ")).unwrap_or_default();
