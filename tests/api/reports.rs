@@ -54,7 +54,10 @@ async fn stale_harmless_or_invalid_reports_query_nothing() {
     }
     let unknown = v1::ReportRequest { observation: 99, ..bed.request("d-1", HUB_2, new) };
     assert_eq!(bed.server.lookups.report(unknown).await.unwrap_err().code(), Code::InvalidArgument);
-    // The mock gives no access to the records of other scopes, so every reading is exempt.
+    // Neither the scope nor a hub has a credential, so every reading is exempt.
+    let mut topology = bed::topology();
+    topology.scopes[0].credential_ref = Some(String::new());
+    bed.server.topology.apply(apply(topology)).await.unwrap();
     bed.azure_api.set_hub_credentials(false);
     let epoch = bed.server.assign("unscoped", HUB_1).await.epoch;
     let unscoped = bed.report("unscoped", HUB_1, epoch, HubObservation::NotFound).await.unwrap();

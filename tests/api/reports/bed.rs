@@ -29,7 +29,8 @@ pub fn topology() -> v1::DesiredTopology {
     topology.scopes[0] = v1::DesiredScope {
         name: SCOPE.to_owned(),
         service_host: Some("dps.example".to_owned()),
-        read_through: Some(true),
+        // The mock of Azure never reads it.
+        credential_ref: Some("env:MOCK_DPS".to_owned()),
         linked_hubs: Some(v1::DesiredLinkedHubs { hubs: vec![HUB_1.to_owned(), HUB_2.to_owned()] }),
         ..v1::DesiredScope::default()
     };

@@ -19,7 +19,7 @@ use super::device::{VERIFY_WAIT_MAX, drift_class};
 use super::priority::priority_of;
 use crate::azure::gate::Priority;
 use crate::node::budget::millis;
-use crate::outcome::{Finding, QueryError, QueryResult, Verification};
+use crate::outcome::{FailureCause, Finding, QueryError, QueryResult, Verification};
 use crate::term::cache::NO_EPOCH;
 use crate::term::drift::list::DriftAspect;
 
@@ -97,7 +97,13 @@ impl Verifier {
                         let drift = drift_message(drift.class);
                         not_adopted = Some(ApiError::NotAdopted { device: name, hub, drift, remember_for });
                     }
-                    Finding::NotVerified { problem, cause } => {
+                    Finding::NotVerified { mut problem, cause } => {
+                        // A refused credential fails every unknown ID until an operator acts. The problem is cut, so
+                        // that the advice fits in the error's metadata.
+                        if cause == FailureCause::NoDpsAccess {
+                            let command = format!("berth scope update {} --read-through false", scope.name);
+                            problem = format!("{problem:.190}; fix the credential, or run `{command}`");
+                        }
                         failure = Some(cause.into_api_error(device, problem, remember_for));
                     }
                 }
@@ -314,8 +320,10 @@ pub fn reads_through(snapshot: &Snapshot) -> bool {
     snapshot.topology().scopes().any(allows_read_through)
 }
 
+/// A scope may name its DPS host and no credential, as in a fleet that is only imported. Every search of it would fail,
+/// so no unknown ID would ever get a final answer.
 fn allows_read_through(scope: &Scope) -> bool {
-    scope.read_through && scope.has_dps()
+    scope.read_through && scope.has_dps() && !scope.credential_ref.is_empty()
 }
 
 fn unknown_device_error(device: &DeviceId, remember_for: Duration) -> ApiError {

@@ -85,7 +85,7 @@ impl HangingAzureBed {
         let scope = v1::DesiredScope {
             name: "0ne1".to_owned(),
             service_host: Some("dps.example".to_owned()),
-            read_through: Some(true),
+            credential_ref: Some("env:MOCK_DPS".to_owned()),
             linked_hubs: Some(v1::DesiredLinkedHubs { hubs: HUBS.map(str::to_owned).into() }),
             ..v1::DesiredScope::default()
         };
