@@ -78,7 +78,6 @@ async fn hubs_scopes_and_routes_have_the_same_methods() {
     let scope = v1::Scope {
         name: "0ne00000009".to_owned(),
         linked_hubs: vec![HUB_2.to_owned(), HUB_1.to_owned()],
-        read_through: true,
         ..v1::Scope::default()
     };
     let request = v1::CreateScopeRequest { scope: Some(scope), ..Default::default() };
@@ -220,5 +219,14 @@ async fn capacity_and_suggestions_reflect_usage() {
     let error =
         server.try_assign(assignment("c", HUB_2)).await.and(server.try_assign(assignment("d", HUB_2)).await);
     assert!(matches!(error, Err(ApiError::Rejected(Rejection::Full { hard: 3, .. }))), "{error:?}");
+    server.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn scope_that_enables_and_disables_read_through_is_refused() {
+    let mut server = TestNode::start().await;
+    let scope = Some(v1::Scope { name: "0ne9".to_owned(), read_through: true, ..Default::default() });
+    let request = v1::CreateScopeRequest { scope, disable_read_through: true, ..Default::default() };
+    assert_eq!(server.topology.create_scope(request).await.unwrap_err().code(), Code::InvalidArgument);
     server.stop().await;
 }

@@ -9,6 +9,7 @@ mod keys;
 mod messages;
 mod placement;
 mod queries;
+mod read_through;
 mod rollback;
 mod routing;
 mod sdk_requests;
@@ -31,7 +32,7 @@ use futures_util::TryStreamExt as _;
 use http::{HeaderMap, Method};
 
 use crate::KEY;
-use crate::bed::{AzureBed, DPS, HUBS, emulator, ids};
+use crate::bed::{AzureBed, DPS, HUBS, SCOPE, SILENT_DPS, emulator, ids};
 use crate::scenarios::hub_reads::HubReads as _;
 
 /// The gateway's host name.
@@ -141,6 +142,13 @@ impl GatewayTest {
             count: 1,
         };
         self.bed.run(Command::FailNext { fault }).await;
+    }
+
+    /// Makes the scope's DPS instance accept connections, and never answer.
+    async fn hang_dps(&self) {
+        let credential = self.bed.dir.path().join(SILENT_DPS);
+        let access = format!("--service-host {SILENT_DPS} --credential-ref file:{}", credential.display());
+        self.bed.berth(&format!("scope update {SCOPE} {access}")).await;
     }
 
     async fn stop(self) {

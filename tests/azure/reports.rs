@@ -8,6 +8,7 @@ mod departures;
 mod dps_fallback;
 mod group_pages;
 mod offline;
+mod read_through;
 mod repeats;
 mod retired;
 mod scopes;

@@ -263,3 +263,22 @@ fn tables_explain_empty_and_long_results() {
     assert_eq!(all.out.lines().count(), 5_002);
     assert_eq!(run(&bed, "device list --limit 0").err, "");
 }
+
+#[test]
+fn new_scope_reads_through_unless_it_says_otherwise() {
+    let bed = bed_with_devices(1);
+    for (name, flag, expected) in
+        [("plain", "", true), ("on", " --read-through true", true), ("off", " --read-through false", false)]
+    {
+        assert_eq!(
+            value(&bed, &format!("scope create {name}{flag}"))["scope"]["read_through"],
+            expected,
+            "{name}"
+        );
+    }
+    let file = bed.file("scope.toml", "[[scopes]]\nname = 'applied'\n");
+    let diff = value(&bed, &format!("apply --dry-run -f {file}")).to_string();
+    assert!(diff.contains(r#"{"after":"true","before":"","field":"read_through"}"#), "{diff}");
+    value(&bed, &format!("apply -f {file}"));
+    assert_eq!(value(&bed, "scope get applied")["read_through"], true);
+}

@@ -185,7 +185,7 @@ fn validated_topologies_can_be_logged_and_decided() {
             stamp_update(updated_stamp, mask.clone(), revision),
             new_hub(hub),
             hub_update(updated_hub, mask.clone(), revision),
-            new_scope(scope),
+            new_scope(scope, revision == 0),
             scope_update(updated_scope, mask.clone(), revision),
             new_route(route),
             route_update(updated_route, mask, revision),

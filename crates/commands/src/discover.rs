@@ -31,7 +31,7 @@ pub struct DiscoverArgs {
     /// Credential with which the nodes call DPS [default: managed-identity, for new scopes only]
     #[arg(long, value_name = "REF")]
     dps_credential: Option<String>,
-    /// Let a lookup of an unknown device ask DPS, so that new devices are found at once
+    /// Let a lookup of an unknown device ask DPS, also in existing scopes [default: in new scopes only]
     #[arg(long)]
     read_through: bool,
     /// Read as managed-identity, workload-identity, token-file:PATH or env:NAME [default: the user of `az login`]

@@ -119,10 +119,9 @@ pub async fn run<K: TopologyObject>(
             screen.print_object(&fields)?;
         }
         ObjectCommand::Create(new) => {
-            let ObjectInput { object, write, .. } = new.into();
-            let name = object.name().to_owned();
-            let response = K::create(&client, object, &write).await?;
-            print_result::<K>(&name, "created", &write, response, screen)?;
+            let input: ObjectInput<K> = new.into();
+            let response = K::create(&client, &input).await?;
+            print_result::<K>(input.object.name(), "created", &input.write, response, screen)?;
         }
         ObjectCommand::Update(args) => update::<K>(&client, args, screen).await?,
         ObjectCommand::Delete(DeleteArgs { name, expected, write }) => {

@@ -49,3 +49,5 @@ pub const ABANDONED_TRAFFIC: u32 = 9;
 pub const CLEAR_SCOPE: u32 = 10;
 /// The origin of a retired device says whether [a move has chosen its hub](crate::Mapping::is_retired_elsewhere).
 pub const RETIRED_ELSEWHERE: u32 = 10;
+/// A new scope [reads through](crate::Scope::read_through) unless its patch says otherwise.
+pub const READ_THROUGH_DEFAULT: u32 = 11;

@@ -14,7 +14,7 @@ pub const REPLIES_MAX: u64 = 262_144;
 /// Every build must apply a log entry in the same way, during a rolling upgrade and when it replays an old log. Any
 /// change to the result of [`crate::decide`] or to a stored format must therefore check [`View::feature_level`].
 /// [`crate::levels`] names the rules of each level.
-pub const FEATURE_LEVEL: u32 = 10;
+pub const FEATURE_LEVEL: u32 = 11;
 
 /// The lowest feature level at which a node serves. Only code that applies the log needs the rules of lower levels.
 pub const LEVEL_FLOOR: u32 = 10;

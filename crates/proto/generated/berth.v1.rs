@@ -11783,7 +11783,8 @@ pub struct Scope {
     /// Policy for repairing drift.
     #[prost(enumeration = "RepairRule", tag = "6")]
     pub repair: i32,
-    /// If true, a lookup of an unknown device queries DPS.
+    /// If true, a lookup of an unknown device queries DPS, provided that the scope has a host and a credential.
+    /// `CreateScope` takes false for the default, which is true from feature level 11. See its `disable_read_through`.
     #[prost(bool, tag = "7")]
     pub read_through: bool,
     /// Revision of the last change. Ignored in requests.
@@ -12105,6 +12106,9 @@ pub struct CreateScopeRequest {
     /// The scope; only its name is required.
     #[prost(message, optional, tag = "4")]
     pub scope: ::core::option::Option<Scope>,
+    /// If true, the scope does not read through. `scope.read_through` must then be false.
+    #[prost(bool, tag = "5")]
+    pub disable_read_through: bool,
 }
 /// Response for `CreateScope`.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -12468,7 +12472,7 @@ pub struct DesiredScope {
     /// Policy for repairing drift.
     #[prost(enumeration = "RepairRule", optional, tag = "6")]
     pub repair: ::core::option::Option<i32>,
-    /// If true, a lookup of an unknown device queries DPS.
+    /// If true, a lookup of an unknown device queries DPS. From feature level 11, a new scope defaults to true.
     #[prost(bool, optional, tag = "7")]
     pub read_through: ::core::option::Option<bool>,
 }

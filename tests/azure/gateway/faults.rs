@@ -1,7 +1,7 @@
 //! The gateway counts the failures that an operator must fix, and no others.
 
 use super::*;
-use crate::bed::{SCOPE, fail};
+use crate::bed::fail;
 
 /// Returns the causes that have been counted.
 pub(super) fn causes(gateway: &Gateway) -> Vec<String> {
@@ -48,7 +48,6 @@ async fn state_of_a_device_never_counts() {
     test.bed.seed_and_assign("asleep-", HUBS[0], 1).await;
     test.bed.seed_and_assign("moving-", HUBS[1], 1).await;
     test.bed.berth("device assign enrolling --status enrolling").await;
-    test.bed.berth(&format!("scope update {SCOPE} --read-through true")).await;
     test.bed.berth(&format!("evacuate {} --to {} --reason test", HUBS[1], HUBS[0])).await;
     test.bed.run(fail("dps.registration.get", 503, None, 1_000)).await;
     let calls = ["asleep-000000", "moving-000000", "enrolling", "unverified"].map(|id| ping(&test, id));

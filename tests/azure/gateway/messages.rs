@@ -141,3 +141,13 @@ async fn burst_above_link_credit_is_not_throttled() {
     assert_eq!(queued(&test.bed.azure).len(), 101);
     test.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn message_reaches_an_unknown_device_while_dps_hangs() {
+    let test = GatewayTest::start().await;
+    test.bed.seed("a-", HUBS[0], 1).await;
+    test.hang_dps().await;
+    send(&connect(&test.gateway).await, "a-000000", "hello").await.unwrap();
+    assert_eq!(queued_bodies(&test.bed.azure), ["hello"]);
+    test.stop().await;
+}

@@ -15,7 +15,7 @@ use super::service_api::{bulk, call, create_at};
 use super::{GatewayTest, HUBS, KEY, app, send, settings};
 use crate::bed::{SCOPE, device, fail};
 
-fn placement() -> Option<PlacementSettings> {
+pub(super) fn placement() -> Option<PlacementSettings> {
     Some(PlacementSettings { enabled: Some(true), scope: Some(SCOPE.to_owned()), ..Default::default() })
 }
 

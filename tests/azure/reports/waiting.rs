@@ -7,7 +7,7 @@ use berth_emulator::{Clock as _, Command};
 
 use crate::app::{Answer, Operation};
 use crate::bed::helpers::{A, B};
-use crate::bed::{AzureBed, SCOPE, ids};
+use crate::bed::{AzureBed, ids};
 
 const ID: &str = "unit-000000";
 
@@ -49,7 +49,6 @@ async fn call_late_evacuee(source_verb: &str) {
 #[tokio::test]
 async fn early_call_does_not_block_a_new_device() {
     let bed = AzureBed::realistic().await;
-    bed.berth(&format!("scope update {SCOPE} --read-through true")).await;
     assert_eq!(bed.invoke_within(ID, 10).await.answer(), Answer::NotFound);
     bed.seed("unit-", A, 1).await;
     bed.connect(ID, A).await;

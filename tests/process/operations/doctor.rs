@@ -101,6 +101,8 @@ impl Subscription {
             "name": format!("0ne0000000{id}"),
             "service_host": dps(instance),
             "credential_ref": format!("file:{}", self.path(&dps(instance))),
+            // The doctor then names `NEW_DEVICES`.
+            "read_through": false,
             "linked_hubs": linked.iter().map(|name| hub(name)).collect::<Vec<_>>(),
         })
     }

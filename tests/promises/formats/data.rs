@@ -125,6 +125,11 @@ async fn data_of_release_0_9_0_opens_whole() {
     compare_with_history("10-0.9.0").await;
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn format_11_opens_with_all_its_data() {
+    compare_with_history("11").await;
+}
+
 /// No listing counts retired members.
 #[tokio::test(flavor = "multi_thread")]
 async fn format_9_keeps_its_retired_members() {

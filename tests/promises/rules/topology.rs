@@ -321,3 +321,18 @@ fn stored_secrets_are_named_hidden_and_correctable() {
     assert!(!shown.concat().contains("S3CRET"), "{shown:?}");
     assert_eq!(model.topology.stored_secrets(), []);
 }
+
+#[test]
+fn new_scope_reads_through_from_level_11_and_a_stored_one_keeps_its_value() {
+    let mut model = Model::default();
+    for (level, name, expected) in [(10, "old", false), (11, "old", false), (11, "new", true)] {
+        model.feature_level = level;
+        let patch = berth_core::ScopePatch::new(name.parse().unwrap());
+        edit(&mut model, patches([ObjectPatch::Scope(patch.clone())])).unwrap();
+        assert_eq!(
+            model.topology.scope_named(&patch.name).unwrap().read_through,
+            expected,
+            "{name} at {level}"
+        );
+    }
+}

@@ -5,7 +5,7 @@ use berth_json::topology;
 use prost_types::FieldMask;
 use serde::Serialize;
 
-use super::flags::StampFilterArgs;
+use super::flags::{ObjectInput, StampFilterArgs};
 use super::hub::mark_outages;
 use crate::device::WriteArgs;
 
@@ -30,7 +30,7 @@ pub trait ObjectApi: Sized {
 
     async fn list_page(client: &Client, list: &StampFilterArgs, page_token: String) -> PageResult<Self>;
     async fn get(client: &Client, name: String, consistency: v1::Consistency) -> GetResult<Self>;
-    async fn create(client: &Client, object: Self, write: &WriteArgs) -> WriteResult<Self>;
+    async fn create(client: &Client, input: &ObjectInput<Self>) -> WriteResult<Self>;
     async fn update(
         client: &Client,
         object: Self,
@@ -56,12 +56,13 @@ macro_rules! write_request {
 /// Implements [`ObjectApi`]. Each entry names the type, its field in messages, its key field, and its RPCs
 /// with their request types. The list RPC also names its filter field, in braces, and its result field.
 /// `with` names another response field that belongs in the document, and `then` a function that completes a page.
+/// The create RPC names, in braces, the field that turns off a flag whose default is true.
 macro_rules! calls {
     ($(
         $object:ident in $field:ident by $key:ident $(with $extra:ident)?:
         $get:ident($get_request:ident),
         $list:ident($list_request:ident $({ $filter:ident })?) -> $objects:ident $(then $complete:ident)?,
-        $create:ident($create_request:ident),
+        $create:ident($create_request:ident $({ $disable:ident: !$flag:ident })?),
         $update:ident($update_request:ident),
         $delete:ident($delete_request:ident);
     )+) => {$(
@@ -92,8 +93,13 @@ macro_rules! calls {
                 Ok(response.$field.map(|object| topology::$object::new(&object $(, &response.$extra)?)))
             }
 
-            async fn create(client: &Client, object: Self, write: &WriteArgs) -> WriteResult<Self> {
-                let request = write_request!($create_request, write, $field: Some(object));
+            async fn create(client: &Client, input: &ObjectInput<Self>) -> WriteResult<Self> {
+                let write = &input.write;
+                let request = write_request!(
+                    $create_request, write,
+                    $field: Some(input.object.clone())
+                    $(, $disable: input.paths.contains(&stringify!($flag)) && !input.object.$flag)?
+                );
                 let response = client.$create(request).await?;
                 Ok((response.header, response.$field.map(|object| topology::$object::new(&object $(, &response.$extra)?))))
             }
@@ -123,7 +129,8 @@ calls! {
     Hub in hub by name with routing: get_hub(GetHubRequest), list_hubs(ListHubsRequest { stamp }) -> hubs then mark_outages,
         create_hub(CreateHubRequest), update_hub(UpdateHubRequest), delete_hub(DeleteHubRequest);
     Scope in scope by name: get_scope(GetScopeRequest), list_scopes(ListScopesRequest) -> scopes,
-        create_scope(CreateScopeRequest), update_scope(UpdateScopeRequest), delete_scope(DeleteScopeRequest);
+        create_scope(CreateScopeRequest { disable_read_through: !read_through }),
+        update_scope(UpdateScopeRequest), delete_scope(DeleteScopeRequest);
     Route in route by key: get_route(GetRouteRequest), list_routes(ListRoutesRequest { stamp }) -> routes,
         create_route(CreateRouteRequest), update_route(UpdateRouteRequest), delete_route(DeleteRouteRequest);
 }

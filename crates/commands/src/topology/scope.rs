@@ -37,7 +37,7 @@ pub struct ScopeFields {
     /// Drift repair rule: adopt (update the directory) or enforce (update DPS)
     #[arg(long, value_parser = parse::repair)]
     repair: Option<v1::RepairRule>,
-    /// Query DPS when a lookup finds no device
+    /// Query DPS when a lookup finds no device [default for a new scope: true]
     #[arg(long, value_name = "BOOL")]
     read_through: Option<bool>,
     #[command(flatten)]

@@ -251,7 +251,7 @@ impl<V: View> TopologyDraft<'_, V> {
                     linked_hubs: Vec::new(),
                     budget_percent: BUDGET_PERCENT_DEFAULT,
                     repair: RepairRule::Adopt,
-                    read_through: false,
+                    read_through: self.view.feature_level() >= levels::READ_THROUGH_DEFAULT,
                     revision: self.revision,
                 }
             }

@@ -146,9 +146,17 @@ pub fn hub_update(
     })
 }
 
-pub fn new_scope(message: Option<v1::Scope>) -> Result<ExpectedPatch, ApiError> {
-    let desired = desired_scope(required("scope", message)?, &UpdateMask::NonDefault);
+/// `disable_read_through` needs no feature level. A node that ignores it runs at a level whose default is the same.
+pub fn new_scope(message: Option<v1::Scope>, disable_read_through: bool) -> Result<ExpectedPatch, ApiError> {
+    let mut desired = desired_scope(required("scope", message)?, &UpdateMask::NonDefault);
     build_patch(ObjectPrecondition::Absent, |violations| {
+        if disable_read_through {
+            if desired.read_through == Some(true) {
+                violations
+                    .add("disable_read_through", "contradicts `scope.read_through`; set only one of them");
+            }
+            desired.read_through = Some(false);
+        }
         scope_patch(violations, "scope", desired).map(ObjectPatch::Scope)
     })
 }

@@ -187,7 +187,7 @@ impl Api {
     ) -> Result<Response<v1::CreateScopeResponse>, Status> {
         let (request, write) = parse_write!(request);
         let name = request.scope.as_ref().map(|scope| scope.name.clone()).unwrap_or_default();
-        let header = self.patch(&write, new_scope(request.scope)?).await?;
+        let header = self.patch(&write, new_scope(request.scope, request.disable_read_through)?).await?;
         let scope = self.read_back(&write, |snapshot| stored::scope(snapshot, &name));
         Ok(Response::new(v1::CreateScopeResponse { header: Some(header), scope }))
     }

@@ -1,0 +1,41 @@
+//! What a single lookup learns from Azure under default settings, and what it says if it cannot ask.
+
+use crate::bed::helpers::A;
+use crate::bed::{AzureBed, DPS, SCOPE, emulator, fail};
+
+const ID: &str = "unit-000000";
+
+#[tokio::test]
+async fn lookup_finds_a_device_that_has_just_registered() {
+    let bed = AzureBed::start(emulator()).await;
+    bed.seed("unit-", A, 1).await;
+    assert!(bed.berth(&format!("lookup {ID}")).await.contains(A));
+}
+
+#[tokio::test]
+async fn scope_without_a_credential_is_skipped() {
+    let bed = AzureBed::start(emulator()).await;
+    bed.berth(&format!("scope create bare --service-host {DPS}")).await;
+    let error = bed.client.lookup("mistyped", None).await.unwrap_err();
+    assert!(error.is_not_found(), "{error}");
+}
+
+#[tokio::test]
+async fn refused_credential_is_an_outage_that_names_the_way_out() {
+    let bed = AzureBed::start(emulator()).await;
+    bed.run(fail("dps.registration.get", 401, None, 100)).await;
+    let error = bed.client.lookup("mistyped", None).await.unwrap_err();
+    let advice = format!("`berth scope update {SCOPE} --read-through false`");
+    assert!(error.is_unavailable() && error.to_string().contains(&advice), "{error}");
+}
+
+#[tokio::test]
+async fn lookup_command_prints_the_doubt_about_a_stored_status() {
+    let bed = AzureBed::start(emulator()).await;
+    bed.run(fail("dps.registration.get", 503, None, 100)).await;
+    bed.berth(&format!("device assign {ID} --scope {SCOPE} --status unassigned")).await;
+    for format in ["table", "json"] {
+        let (code, output) = bed.try_berth(&format!("lookup {ID} --output {format}")).await;
+        assert!(code == 1 && output.contains("unverified") && output.contains("503"), "{code} {output}");
+    }
+}
