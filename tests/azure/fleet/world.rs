@@ -165,6 +165,8 @@ impl Fleet {
         fleet.link_scope().await;
         if fleet.has(Trait::SecondScope) || fleet.has(Trait::Tested) {
             fleet.bed.add_second_scope().await;
+            // Otherwise a case without `ReadsThrough` would read through, and a kept case would change.
+            fleet.bed.berth(&format!("scope update {SECOND_SCOPE} --read-through false")).await;
         }
         if fleet.has(Trait::Tested) && !fleet.has(Trait::Unloaded) {
             fleet.run_factory_test().await;
