@@ -3,6 +3,7 @@
 mod absence;
 mod answers;
 mod backlog;
+mod clearance;
 mod copies;
 mod departures;
 mod dps_fallback;

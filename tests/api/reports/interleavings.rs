@@ -12,7 +12,7 @@ use std::time::Duration;
 use berth_azure::hub::Identity;
 use berth_consensus::raft::Clock;
 use berth_core::reconcile::{ObservedIdentity, ObservedRegistration};
-use berth_core::{DeviceId, HubName, RegistrationId, Scope, Timestamp};
+use berth_core::{HubName, RegistrationId, Scope, Timestamp};
 use berth_proto::convert::Consistency;
 use berth_proto::v1;
 use berth_proto::v1::HubObservation;

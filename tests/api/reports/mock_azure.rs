@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use berth_azure::hub::{DeviceStatus, Identity};
 use berth_core::reconcile::{ObservedIdentity, ObservedRegistration};
-use berth_core::{DeviceId, HubName, RegistrationId, Scope};
+use berth_core::{HubName, RegistrationId, Scope};
 use berth_reconcile::{
     AzureApi, AzureApiError, Cursor, EnrollmentRecord, EnrollmentRow, GroupRow, IdentityRow, Listing,
     MayWrite, RegistrationRow, SkippedWrites, WriteMethod,

@@ -1,7 +1,6 @@
 //! The host that the gateway and the server call, for each way to name a hub.
 
 use berth_client::v1;
-use berth_core::reconcile::ObservedIdentity;
 use berth_reconcile::{AzureApi as _, HttpAzureApi};
 use berth_server::config::AzureConfig;
 
@@ -74,8 +73,8 @@ async fn every_mix_of_host_names_reaches_the_hub() {
         assert_eq!(direct.host().as_str().contains(".service."), !is_public_classic, "{case:?}");
         direct.put_identity(&hub::Identity::new(device(&id)), &berth_azure::IfMatch::Absent).await.unwrap();
         app.identity(&device(&id)).await.unwrap_or_else(|error| panic!("{case:?}: {error}"));
-        let seen = azure_api.identity(&name.parse().unwrap(), &id.parse().unwrap()).await;
-        assert_eq!(seen, Ok(ObservedIdentity::Enabled), "{case:?}");
+        let seen = azure_api.read_identity(&name.parse().unwrap(), &device(&id)).await;
+        assert!(seen.unwrap().is_some_and(|identity| identity.is_enabled()), "{case:?}");
     }
     gateway.shutdown().await;
     bed.stop().await;

@@ -110,7 +110,10 @@ proptest! {
                     return Ok(());
                 }
                 let mapping = model.device(&device).unwrap();
-                prop_assert_eq!((mapping.status, mapping.origin), (Status::Enrolling, Origin::Placed));
+                // The origin names what has set the hub, and a retired device can get its old hub again.
+                let kept = before.as_ref().filter(|before| before.hub == mapping.hub);
+                let origin = kept.map_or(Origin::Placed, |before| before.origin);
+                prop_assert_eq!((mapping.status, mapping.origin), (Status::Enrolling, origin));
                 prop_assert_eq!(mapping.evidence.source, EvidenceSource::Hook);
                 let scope = model.topology.scope_named(&request.scope).unwrap().no;
                 prop_assert_eq!(mapping.scope, Some(scope));

@@ -3,8 +3,8 @@
 use berth_core::migration::{Member, MoveKind};
 use berth_core::model::Model;
 use berth_core::reconcile::{
-    CLOCK_SKEW_MARGIN_MS, Drift, DriftClass, Identities, JudgeInput, NoHubReason, ObservedIdentity,
-    ObservedRegistration, Twins, Verdict, VerifyTrigger, adopt, judge,
+    CLOCK_SKEW_MARGIN_MS, Drift, DriftClass, HubFact, HubIdentity, Identities, IdentityStatus, JudgeInput,
+    NoHubReason, ObservedIdentity, ObservedRegistration, Twins, Verdict, VerifyTrigger, adopt, judge,
 };
 use berth_core::{
     Assign, Command, DeviceId, Epoch, Evidence, EvidenceSource, HubName, HubNo, HubPatch, LabelSetNo,
@@ -80,6 +80,17 @@ fn any_identities() -> impl Strategy<Value = Identities> {
 }
 
 /// Returns the hub that the registries show if DPS names none: the only one that has the identity.
+/// Returns a twin without activity for each identity.
+fn twins(identities: &Identities) -> Twins {
+    let idle = HubIdentity { is_connected: false, last_active: None, status: IdentityStatus::Enabled };
+    let fact = |identity: &ObservedIdentity| match identity {
+        ObservedIdentity::Missing => HubFact::Lacks,
+        ObservedIdentity::Unknown => HubFact::Exempt,
+        _ => HubFact::Has(idle),
+    };
+    identities.iter().map(|(hub, identity)| (*hub, fact(identity))).collect()
+}
+
 fn located_hub(registration: &ObservedRegistration, identities: &Identities) -> Option<HubNo> {
     if matches!(registration, ObservedRegistration::Assigned { .. } | ObservedRegistration::Assigning) {
         return None;
@@ -251,7 +262,7 @@ proptest! {
         prop_assume!(!has_lost_confirmed_identity(&mapping, &identities));
         let input = JudgeInput {
             absent_ms: 0,
-            scope: &scope, device: &device, mapping: Some(&mapping), move_kind: None, registration: &registration, identities: &identities, trigger,
+            scope: &scope, device: &device, mapping: Some(&mapping), move_kind: None, registration: &registration, identities: &identities, twins: &twins(&identities), trigger,
             now: Timestamp(NOW),
         };
         if let Verdict::Write(assign) = judge(&model.topology, &input) {
@@ -300,7 +311,7 @@ proptest! {
             let before = model.devices[&device].clone();
             let input = JudgeInput {
                 absent_ms: 0,
-                scope: &scope, device: &device, mapping: Some(&before), move_kind: None, registration: &registration, identities: &identities, trigger,
+                scope: &scope, device: &device, mapping: Some(&before), move_kind: None, registration: &registration, identities: &identities, twins: &twins(&identities), trigger,
                 now: Timestamp(now),
             };
             if let Verdict::Write(assign) = judge(&model.topology, &input) {
@@ -376,7 +387,7 @@ proptest! {
             let before = model.devices[&device].clone();
             let input = JudgeInput {
                 absent_ms: 0,
-                scope: &scope, device: &device, mapping: Some(&before), move_kind: None, registration: &registration, identities: &identities, trigger,
+                scope: &scope, device: &device, mapping: Some(&before), move_kind: None, registration: &registration, identities: &identities, twins: &twins(&identities), trigger,
                 now: Timestamp(now),
             };
             let verdict = judge(&model.topology, &input);
@@ -427,6 +438,7 @@ proptest! {
         let device: DeviceId = "d".parse().unwrap();
         let moving = Mapping { hub: Some(no(0)), member: Some(member), ..base.clone() };
         let non_member = Mapping { member: None, ..moving.clone() };
+        let twins = twins(&identities);
         let input = |mapping| JudgeInput {
             absent_ms: 0,
             scope: &scope,
@@ -435,7 +447,7 @@ proptest! {
             move_kind: Some(move_kind),
             registration: &registration,
             identities: &identities,
-            twins: &Twins::new(),
+            twins: &twins,
             trigger,
             now: Timestamp(NOW),
         };
@@ -496,7 +508,7 @@ proptest! {
         let device: DeviceId = "d".parse().unwrap();
         let input = JudgeInput {
             absent_ms: 0,
-            scope: &scope, device: &device, mapping: None, move_kind: None, registration: &registration, identities: &identities, trigger,
+            scope: &scope, device: &device, mapping: None, move_kind: None, registration: &registration, identities: &identities, twins: &twins(&identities), trigger,
             now: Timestamp(NOW),
         };
         let verdict = judge(&model.topology, &input);
@@ -603,7 +615,7 @@ proptest! {
             move_kind: None,
             registration: &registration,
             identities: &identities,
-            twins: &Twins::new(),
+            twins: &twins(&identities),
             trigger: VerifyTrigger::Background,
             now: Timestamp(NOW),
         };

@@ -259,7 +259,7 @@ impl Verifier {
         // An operator or an event asks every scope afresh. Any app can cause a lookup, so a lookup asks only the scopes
         // that allow read-through, and skips those that have recently had no hub for the device.
         let is_requested = search.trigger.is_requested();
-        let others = others.filter(|scope| scope.has_dps() && (scope.read_through || is_requested));
+        let others = others.filter(|scope| allows_read_through(scope) || (is_requested && scope.has_dps()));
         for scope in self.term.azure.dps_failures.in_turn(others).concat() {
             let cached = self.term.cache.search(scope.no, &search.device);
             if !is_requested && matches!(cached, Some((Finding::Negative { .. }, _))) {
