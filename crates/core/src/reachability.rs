@@ -95,12 +95,10 @@ impl Facts {
         {
             return Diagnosis::new(
                 "OTHER_HUB",
-                format!(
-                    "its mapped hub has no identity for it, but a sweep has found it connected to {other}"
-                ),
+                format!("its mapped hub has no identity for it, but a check has found it in use at {other}"),
                 format!(
                     "if that is the device, run `berth device assign --hub {other} --status assigned {}`, and point its \
-                     enrollment at that hub",
+                     enrollment at that hub; otherwise delete that identity",
                     self.operand
                 ),
             );

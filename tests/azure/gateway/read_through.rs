@@ -65,6 +65,9 @@ async fn enrolled_device_is_not_created() {
     let test = start().await;
     enroll(&test, ProvisioningStatus::Enabled).await;
     test.bed.delete_identities(&["a-000000".to_owned()], HUBS[0]).await;
+    // The gateway waits only a second, which a first read can exceed on a busy machine. The leader caches this answer.
+    let is_answered = async || test.bed.try_berth("lookup a-000000").await.1.contains("never registered");
+    test.bed.soon(1, is_answered).await;
     let (status, _, body) = call(&test.app, "PUT /devices/a-000000", json!({ "deviceId": "a-000000" })).await;
     assert!(status == 404 && body.to_string().contains("never registered"), "{status} {body}");
     test.stop().await;

@@ -1,10 +1,12 @@
 //! Berth takes a hub away only after it has read the hubs.
 
+use berth_azure::IfMatch;
+use berth_azure::hub::DeviceStatus;
 use berth_emulator::Command;
 use berth_proto::v1::{MappingStatus, ReportFinding};
 
 use crate::bed::helpers::{A, B, units};
-use crate::bed::{AzureBed, DPS};
+use crate::bed::{AzureBed, DPS, SCOPE, device};
 
 const ID: &str = "unit-000000";
 
@@ -62,7 +64,7 @@ async fn outage_of_another_hub_stops_no_retirement_of_a_device_with_a_record() {
 #[tokio::test]
 async fn outage_of_an_unlinked_hub_postpones_the_event_of_a_device_without_a_record() {
     let bed = with_deleted_identity().await;
-    bed.berth(&format!("scope update {} --linked-hubs {A}", crate::bed::SCOPE)).await;
+    bed.berth(&format!("scope update {SCOPE} --linked-hub {A}")).await;
     bed.delete_record(ID).await;
     bed.set_outage(B, true).await;
     bed.hint(ID).await;
@@ -113,5 +115,17 @@ async fn lookup_finds_a_restored_identity_while_dps_is_down() {
     bed.create_identities(&units(1), A).await;
     bed.pass_minutes(1, 30).await;
     assert!(bed.berth(&format!("lookup {ID}")).await.contains(A));
+    bed.stop().await;
+}
+
+#[tokio::test]
+async fn disabled_copy_prevents_no_retirement() {
+    let bed = with_deleted_identity().await;
+    carry(&bed).await;
+    let mut copy = bed.hubs[B].identity(&device(ID)).await.unwrap();
+    copy.status = Some(DeviceStatus::Disabled);
+    bed.hubs[B].put_identity(&copy, &IfMatch::Any).await.unwrap();
+    bed.hint(ID).await;
+    bed.soon(1, async || is_retired(&bed).await).await;
     bed.stop().await;
 }

@@ -100,7 +100,7 @@ async fn one_event_retires_a_device_with_two_readings() {
 
     let (mapping, seconds) = next_change(&bed, &before).await;
     assert!(mapping.status() == MappingStatus::Unassigned && seconds < 7.0, "{mapping:?} after {seconds} s");
-    assert_eq!(counts(), [dps + 2, identities + 1, twins + 1]);
+    assert_eq!(counts(), [dps + 2, identities + 1, twins + 3], "each hub is read once");
     drop(hold);
     bed.stop().await;
 }

@@ -133,8 +133,12 @@ async fn carried_device_is_neither_retired_nor_denied() {
 #[tokio::test]
 async fn advice_for_a_carried_and_retired_device_makes_it_reachable() {
     let bed = with_carried_device().await;
+    // The device has a record, so it is retired while its new hub is down.
+    bed.set_outage(B, true).await;
     bed.hint(ID).await;
     bed.within(1, async || bed.are_at(&[ID.to_owned()], None)).await;
+    bed.set_outage(B, false).await;
+    bed.connect(ID, B).await;
     assert_eq!(drift_after_sweep(&bed).await, [DriftClass::Pending]);
     assert_eq!(bed.invoke_within(ID, 30).await.answer(), Answer::Temporary);
 

@@ -80,15 +80,15 @@ fn any_identities() -> impl Strategy<Value = Identities> {
 }
 
 /// Returns the hub that the registries show if DPS names none: the only one that has the identity.
-/// Returns a twin without activity for each identity.
+/// Returns a twin without activity for each identity. The other hubs are exempt.
 fn twins(identities: &Identities) -> Twins {
     let idle = HubIdentity { is_connected: false, last_active: None, status: IdentityStatus::Enabled };
-    let fact = |identity: &ObservedIdentity| match identity {
-        ObservedIdentity::Missing => HubFact::Lacks,
-        ObservedIdentity::Unknown => HubFact::Exempt,
-        _ => HubFact::Has(idle),
+    let fact = |hub| match identities.get(&hub) {
+        Some(ObservedIdentity::Missing) => HubFact::Lacks,
+        None | Some(ObservedIdentity::Unknown) => HubFact::Exempt,
+        Some(_) => HubFact::Has(idle),
     };
-    identities.iter().map(|(hub, identity)| (*hub, fact(identity))).collect()
+    (0..).map(HubNo).take(HUBS.len() + 1).map(|hub| (hub, fact(hub))).collect()
 }
 
 fn located_hub(registration: &ObservedRegistration, identities: &Identities) -> Option<HubNo> {
@@ -212,7 +212,7 @@ proptest! {
             move_kind: None,
             registration: &registration,
             identities: &Identities::new(),
-            twins: &Twins::new(),
+            twins: &twins(&Identities::new()),
             trigger: VerifyTrigger::Report,
             now: Timestamp(NOW),
         };
@@ -485,6 +485,12 @@ proptest! {
             Some(identity) => identity.status().is_some(),
         };
         let dps_hub = dps_hub.filter(|hub| !moving.is_retired() || has_returned(hub));
+        // A record from before the import shows no arrival at a hub that lacks the device.
+        let is_imported = moving.evidence.source == EvidenceSource::Import
+            || (moving.evidence.source == EvidenceSource::Dps && moving.origin == Origin::Imported);
+        let is_older = is_imported && !moving.status.awaits_registration() && !registration.follows(&moving);
+        let is_void = |hub: &HubNo| moving.hub != Some(*hub) && identities.get(hub) == Some(&ObservedIdentity::Missing);
+        let dps_hub = dps_hub.filter(|hub| !is_older || scope.repair == RepairRule::Enforce || !is_void(hub));
         let expected = match move_kind {
             MoveKind::Handover | MoveKind::Return if !is_at_target && dps_hub == Some(target) => Some(MemberEvent::Arrived),
             MoveKind::CutOver if dps_hub == Some(target) => Some(MemberEvent::Instructed),

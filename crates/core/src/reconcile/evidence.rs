@@ -105,6 +105,11 @@ impl HubFact {
         self.is_connected() || matches!(self, Self::Has(identity) if identity.last_active > time)
     }
 
+    /// Like [`Self::is_used_since`]. A disabled identity admits no device, whatever its past.
+    pub fn is_in_use(self, since: Timestamp) -> bool {
+        self.status() == Some(Status::Assigned) && self.is_used_since(Some(since))
+    }
+
     /// Returns true if the identity is enabled and connected.
     pub fn is_connected(self) -> bool {
         matches!(self, Self::Has(identity) if identity.is_connected && identity.status == IdentityStatus::Enabled)
@@ -272,12 +277,10 @@ impl Evidence {
 
     /// Decides whether the device may lose its hub. `hubs` are the other hubs that are not exempt.
     pub fn clearance(&self, mapping: &Mapping, hubs: &[HubNo]) -> Clearance {
-        let since = Some(last_seen(self.registered, mapping));
+        let since = last_seen(self.registered, mapping);
         let mut hubs = hubs.iter().copied().filter(|hub| !self.explained.contains(hub));
         // A standby has an unused copy of every identity, so only one in use counts.
-        if let Some(hub) =
-            hubs.clone().find(|hub| self.hub(*hub).is_some_and(|fact| fact.is_used_since(since)))
-        {
+        if let Some(hub) = hubs.clone().find(|hub| self.hub(*hub).is_some_and(|fact| fact.is_in_use(since))) {
             return Clearance::InUse(hub);
         }
         // One stamp's outage must not stop the deletions of another. A device with a record returns when DPS shows a

@@ -94,11 +94,19 @@ impl HubHealth {
         self.last_probe(no).responds
     }
 
-    /// Returns true if a recent probe has found the hub down. Nothing probes an emptied hub again, so that ends by itself.
-    pub(crate) fn is_down(&self, no: HubNo) -> bool {
+    /// Returns true if a recent probe has found the hub down.
+    ///
+    /// Nothing else probes a hub without devices, so this starts the next probe when it is due.
+    pub(crate) fn is_down(&self, hub: &Hub) -> bool {
+        if self.responds(hub.no) != Some(false) {
+            return false;
+        }
         let now = self.term.clock.monotonic();
-        let hubs = self.hubs.lock();
-        hubs.get(&no).is_some_and(|hub| hub.last.responds == Some(false) && now < hub.due + PROBE_INTERVAL)
+        let due = self.hubs.lock().entry(hub.no).or_default().due;
+        if now >= due {
+            self.start_probe(hub);
+        }
+        now < due + PROBE_INTERVAL
     }
 
     /// Returns true if the last probe could read a twin or the registry.
@@ -138,7 +146,7 @@ impl HubHealth {
     }
 
     /// Starts a probe unless one is running. Returns the lock that the probe holds.
-    fn start_probe(&self, hub: &Hub) -> Arc<Mutex<()>> {
+    pub(crate) fn start_probe(&self, hub: &Hub) -> Arc<Mutex<()>> {
         let probing = self.hubs.lock().entry(hub.no).or_default().probing.clone();
         if let Ok(guard) = probing.clone().try_lock_owned() {
             let health = self.clone();

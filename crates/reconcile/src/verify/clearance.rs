@@ -46,12 +46,8 @@ impl Verifier {
         let unread = Vec::from_iter(unread.filter_map(|hub| topology.hub(*hub)));
         let elapsed = Duration::from_millis(self.term.clock.now_ms().saturating_sub(check.started_ms));
         let wait = VERIFY_WAIT_MAX.saturating_sub(elapsed + HUB_WAIT_MIN).clamp(HUB_WAIT_MIN, HUB_WAIT_MAX);
-        let reads = unread.iter().map(|hub| async move {
-            self.check_responds(hub)?;
-            // This priority does not wait for budget, so a timeout is the hub's silence.
-            let read = self.read_twin(hub, device, Priority::Report(ReportRank::Last));
-            self.term.clock.timeout(wait, read).await.map_err(|_| QueryError::timed_out())?
-        });
+        let priority = Priority::Report(ReportRank::Last);
+        let reads = unread.iter().map(|hub| self.read_twin_within(hub, device, priority, wait));
         let results = join_all(reads).await;
         let mut failures = BTreeMap::new();
         for (hub, result) in unread.into_iter().zip(results) {
@@ -62,6 +58,10 @@ impl Verifier {
             Clearance::InUse(hub) => Ok(topology.hub(hub)),
             Clearance::Postponed(no) => {
                 let hub = topology.hub(no).ok_or_else(QueryError::superseded)?;
+                // The wait can last as long as the outage, so the operator must be able to see it.
+                let ours = directory_side(snapshot, mapping);
+                let drift = Drift { class: DriftClass::Missing, ours, theirs: DriftSide::default() };
+                self.term.drifts.record(device, DriftAspect::Main, &drift, mapping.scope);
                 let earlier = || unread_hub(hub, QueryError::temporary("it has not answered"));
                 Err(postponed(query.trigger, failures.remove(&no).unwrap_or_else(earlier)))
             }

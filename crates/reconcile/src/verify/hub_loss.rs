@@ -99,6 +99,7 @@ impl Verifier {
         if !self.is_second_reading(query) {
             return Ok(());
         }
+        let topology = query.snapshot.topology();
         let names_hub = matches!(registration, ObservedRegistration::Assigned { .. });
         let is_needed = |hub| {
             if query.mapping.hub == Some(hub) {
@@ -106,7 +107,9 @@ impl Verifier {
                 return query.trigger.may_retire();
             }
             // Without a record, the judge reads every linked hub.
-            !names_hub && query.scope.linked_hubs.contains(&hub) && !self.health.is_down(hub)
+            !names_hub
+                && query.scope.linked_hubs.contains(&hub)
+                && topology.hub(hub).is_some_and(|hub| !self.health.is_down(hub))
         };
         check.evidence.add_earlier_miss();
         self.search_linked_hubs(query, is_needed, &mut check.evidence).await

@@ -25,7 +25,7 @@ impl Verifier {
     /// Fails at once for a hub that is known to be down. A consumer takes one event at a time, so each wait for such a
     /// hub would delay the events of every stamp.
     pub(super) fn check_responds(&self, hub: &Hub) -> QueryResult<()> {
-        if self.health.is_down(hub.no) {
+        if self.health.is_down(hub) {
             return Err(silent_hub());
         }
         Ok(())
@@ -72,7 +72,23 @@ impl Verifier {
         Ok(failure)
     }
 
-    pub(super) async fn search_hub(&self, hub: &Hub, device: &DeviceId) -> QueryResult<HubFact> {
+    /// Reads a twin for a rule that needs this hub. `priority` must not wait for budget, so a timeout is the hub's silence.
+    pub(super) async fn read_twin_within(
+        &self,
+        hub: &Hub,
+        device: &DeviceId,
+        priority: Priority,
+        wait: Duration,
+    ) -> QueryResult<HubFact> {
+        self.check_responds(hub)?;
+        self.term.clock.timeout(wait, self.read_twin(hub, device, priority)).await.unwrap_or_else(|_| {
+            // Without a probe, every further check would wait for this hub too.
+            self.health.start_probe(hub);
+            Err(QueryError::timed_out())
+        })
+    }
+
+    async fn search_hub(&self, hub: &Hub, device: &DeviceId) -> QueryResult<HubFact> {
         // A hub that is listed as having the device must answer. Any other hub is asked for the twin, which spares its
         // registry's budget, and only briefly, so that one silent hub does not hold up every check.
         if self.is_listed_at(hub, device) {
@@ -83,12 +99,7 @@ impl Verifier {
     }
 
     /// Spends the registry's small budget only at a hub that refuses twin reads.
-    pub(super) async fn read_twin(
-        &self,
-        hub: &Hub,
-        device: &DeviceId,
-        priority: Priority,
-    ) -> QueryResult<HubFact> {
+    async fn read_twin(&self, hub: &Hub, device: &DeviceId, priority: Priority) -> QueryResult<HubFact> {
         match self.term.azure.twin_fact(hub, device, priority).await {
             Err(error) if error.cause.is_closed_hub() => {
                 self.term.azure.registry_fact(hub, device, priority).await

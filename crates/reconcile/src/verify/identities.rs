@@ -8,7 +8,7 @@ use berth_core::reconcile::{
 use berth_core::{Hub, HubNo, Mapping, RepairRule, Scope, Status, Timestamp, Topology};
 
 use super::Verifier;
-use super::hub_search::{postponed, silent_hub, unread_hub};
+use super::hub_search::{HUB_WAIT_MAX, postponed, silent_hub, unread_hub};
 use super::priority::priority_of;
 use crate::azure::gate::Priority;
 use crate::ids::DeviceQuery;
@@ -177,12 +177,10 @@ impl Verifier {
         if self.is_exempt(topology, hub) {
             return Ok(HubFact::Exempt);
         }
-        let read = async {
-            self.check_responds(hub)?;
-            self.search_hub(hub, case.device).await
-        };
-        read.await.map_err(|error| {
-            if case.trigger.is_full_check() {
+        let priority = priority_of(case.trigger, &self.term.directory.newest(), case.mapping);
+        self.read_twin_within(hub, case.device, priority, HUB_WAIT_MAX).await.map_err(|error| {
+            // Sweeps, events and reports each repeat a check that has found no budget.
+            if case.trigger.is_full_check() && !error.cause.is_budget_spent() {
                 self.queue_repeat(case.device, case.trigger, None);
             }
             postponed(case.trigger, unread_hub(hub, error))
@@ -205,7 +203,7 @@ impl Verifier {
         };
         let is_report = case.trigger.follows_hub_miss();
         let result = match case.mapping {
-            _ if case.trigger.may_retire() && !is_mapped && !is_assigned && self.health.is_down(hub.no) => {
+            _ if case.trigger.may_retire() && !is_mapped && !is_assigned && self.health.is_down(hub) => {
                 Err(postponed(case.trigger, unread_hub(hub, silent_hub())))
             }
             // A hub also answers "not found" for a disabled device. So the report can replace an unreadable registry only

@@ -77,7 +77,7 @@ impl Verifier {
             self.term.clock.instant() + if is_sweep { SCOPES_WAIT_MAX } else { UNREAD_HUBS_WAIT_MAX };
         for hub in check.evidence.unread_scope_hubs().into_iter().filter_map(|no| topology.hub(no)) {
             // The mapped hub is known to lack the device. An offline hub may be a standby, with a copy of every identity.
-            if query.mapping.hub == Some(hub.no) || topology.is_offline(hub) || self.health.is_down(hub.no) {
+            if query.mapping.hub == Some(hub.no) || topology.is_offline(hub) || self.health.is_down(hub) {
                 continue;
             }
             let read = self.term.azure.registry_fact(hub, &query.device, Priority::Spare);

@@ -42,7 +42,7 @@ impl Verifier {
         let is_at_mapped_hub = class == DriftClass::Duplicate;
         // A sleeper shows no connection. If its mapped hub lacks it, its activity shows that it uses this identity.
         let last_seen = mapping.and_then(|mapping| self.term.absences.last_seen(device, mapping));
-        let is_connected = fact.is_connected() || (last_seen.is_some() && fact.is_used_since(last_seen));
+        let is_connected = fact.is_connected() || last_seen.is_some_and(|since| fact.is_in_use(since));
         // The advice for a duplicate is to delete it, so any doubt makes the entry pending. Another scope may have
         // registered the device here since, or cannot be read. Or the identity is connected: an operator has changed the
         // device's host name, and DPS still names the old hub.

@@ -31,6 +31,11 @@ fn has(is_connected: bool, active_ms: Option<u64>) -> HubFact {
 #[test]
 fn only_use_prevents_a_retirement_and_silence_postpones_it_only_without_a_record() {
     use Clearance::{Granted, InUse, Postponed};
+    let disabled = HubIdentity {
+        is_connected: false,
+        last_active: Some(Timestamp(u64::MAX)),
+        status: IdentityStatus::Disabled,
+    };
     for (fact, with_record, without_record) in [
         (Some(HubFact::Lacks), Granted, Granted),
         (Some(has(false, None)), Granted, Granted),
@@ -38,6 +43,7 @@ fn only_use_prevents_a_retirement_and_silence_postpones_it_only_without_a_record
         (Some(has(false, Some(MAPPED_MS))), InUse(OTHER), Granted),
         (Some(has(false, Some(MAPPED_MS + 1_000))), InUse(OTHER), InUse(OTHER)),
         (Some(has(true, None)), InUse(OTHER), InUse(OTHER)),
+        (Some(HubFact::Has(disabled)), Granted, Granted),
         (Some(HubFact::Failed), Granted, Postponed(OTHER)),
         (None, Granted, Postponed(OTHER)),
     ] {

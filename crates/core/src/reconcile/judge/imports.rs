@@ -29,7 +29,7 @@ impl KnownDevice<'_> {
 
     fn is_older_than_import(&self, hub: HubNo, updated: Option<Timestamp>) -> bool {
         let mapping = self.mapping;
-        // A revocation renews the evidence of an imported device, although DPS has not confirmed its hub.
+        // A device that was retired and has returned has the evidence of DPS, although DPS has not confirmed its hub.
         let is_imported = mapping.evidence.source == EvidenceSource::Import
             || (mapping.evidence.source == EvidenceSource::Dps && mapping.origin == Origin::Imported);
         // A mapping that gives apps no hub has nothing to lose, and a scope that enforces follows no record.

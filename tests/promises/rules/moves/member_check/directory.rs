@@ -7,7 +7,7 @@ use berth_core::migration::{
 };
 use berth_core::model::Model;
 use berth_core::reconcile::{
-    JudgeInput, ObservedIdentity, ObservedRegistration, Twins, Verdict, VerifyTrigger, judge,
+    HubFact, JudgeInput, ObservedIdentity, ObservedRegistration, Twins, Verdict, VerifyTrigger, judge,
 };
 use berth_core::{
     Assign, ChunkNo, Command, DeviceId, Epoch, EvidenceSource, HubName, HubNo, HubPatch, Mapping,
@@ -207,6 +207,7 @@ impl ModelDirectory {
             false => ObservedIdentity::Unknown,
         };
         let identities = self.model.topology.hubs().map(|hub| (hub.no, identity(hub.no))).collect();
+        let twins: Twins = self.model.topology.hubs().map(|hub| (hub.no, HubFact::Exempt)).collect();
         let case = JudgeInput {
             absent_ms: 0,
             scope: self.model.topology.scopes().next().unwrap(),
@@ -215,7 +216,7 @@ impl ModelDirectory {
             move_kind: mapping.as_ref().and_then(move_kind),
             registration,
             identities: &identities,
-            twins: &Twins::new(),
+            twins: &twins,
             trigger,
             now: self.now,
         };
