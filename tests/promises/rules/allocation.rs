@@ -97,9 +97,15 @@ proptest! {
             Ok(Allocation::Place { hub, assign }) => {
                 let before = model.device(&assign.device);
                 prop_assert!(before.as_ref().is_none_or(|mapping| mapping.hub.is_none() || mapping.is_retired()));
-                prop_assert!(eligible_hubs(&model, &request).contains(&hub));
-                if let Some(current) = &request.current_hub && eligible_hubs(&model, &request).contains(current) {
-                    prop_assert_eq!(current, &hub, "an eligible current hub must be kept");
+                // A retired device still has its seat at its stored hub, even if that hub is full.
+                let stored = before.as_ref().and_then(|mapping| model.topology.hub(mapping.hub?));
+                if stored.is_some_and(|stored| stored.name == hub) {
+                    prop_assert!(request.linked_hubs.contains(&hub));
+                } else {
+                    prop_assert!(eligible_hubs(&model, &request).contains(&hub));
+                    if let Some(current) = &request.current_hub && eligible_hubs(&model, &request).contains(current) {
+                        prop_assert_eq!(current, &hub, "an eligible current hub must be kept");
+                    }
                 }
                 let device = assign.device.clone();
                 // The assignment must keep the labels of an existing mapping.
