@@ -111,7 +111,7 @@ async fn rolling_upgrade_below_the_floor_ends_after_the_advised_transfer() {
     let advice = "run `berth cluster transfer n2";
     let shown = eventually(|| async { cluster.cli(1).run("status").out.contains(advice).then_some(()) });
     shown.await.expect("the status gives no advice");
-    let refusal = cluster.cli(1).fail("lookup meter-000000 --timeout 1s");
+    let refusal = cluster.cli(1).run("lookup meter-000000 --timeout 1s").err;
     assert!(refusal.contains(advice), "{refusal}");
     assert!(!cluster.is_healthy(1, Health::Read).await);
 
