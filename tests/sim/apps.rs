@@ -120,8 +120,10 @@ impl App {
         while operation.end.is_none() {
             operation.switch_to(nodes[random_range(0..nodes.len())].clone());
             if let Err(status) = operation.try_step(&self.hubs).await {
-                // Only a failure of the connection has a source.
-                if status.source().is_none() && status.code() != tonic::Code::Cancelled {
+                // Only a failure of the connection has a source. A node that is paused during a step misses the step's
+                // deadline, and either side can notice that first.
+                let is_late = matches!(status.code(), tonic::Code::Cancelled | tonic::Code::DeadlineExceeded);
+                if status.source().is_none() && !is_late {
                     self.record.violate(Invariant::NothingFails, format!("Follow of {id}: {status}"));
                 }
                 operation.waited += Duration::from_secs(1);

@@ -166,6 +166,8 @@ impl From<QueryError> for Verification {
 pub enum FailureCause {
     /// A temporary failure, such as an outage or a timeout.
     Unavailable,
+    /// The check needs a hub that has failed. The leader repeats it, so a sweep need not wait and retry.
+    Postponed,
     /// Azure rejected the request or returned an invalid response. A retry may fail in the same way.
     InvalidResponse,
     /// The hub does not find the device of a direct method.
@@ -206,7 +208,7 @@ pub enum HubRefusal {
 impl FailureCause {
     fn log_kind(&self) -> Option<&'static str> {
         Some(match self {
-            Self::Unavailable | Self::InvalidResponse => "azure_unavailable",
+            Self::Unavailable | Self::Postponed | Self::InvalidResponse => "azure_unavailable",
             Self::NoDpsAccess => "dps_credential",
             Self::NoHubAccess | Self::HubRefused(_) => "hub_credential",
             Self::Throttled { .. } | Self::BudgetSpent { .. } | Self::Overloaded => "budget_spent",
@@ -223,7 +225,11 @@ impl FailureCause {
     pub(crate) fn is_temporary(&self) -> bool {
         matches!(
             self,
-            Self::Unavailable | Self::Throttled { .. } | Self::BudgetSpent { .. } | Self::Overloaded
+            Self::Unavailable
+                | Self::Postponed
+                | Self::Throttled { .. }
+                | Self::BudgetSpent { .. }
+                | Self::Overloaded
         )
     }
 

@@ -61,7 +61,7 @@ impl SweepRun {
                 Err(error) if error.cause == FailureCause::Unavailable && gates().any(is_silent) => {
                     return Ok(Err(error));
                 }
-                Err(error) if !error.retry_after.is_zero() => error,
+                Err(error) if error.cause != FailureCause::Postponed && !error.retry_after.is_zero() => error,
                 result => return Ok(result),
             };
             self.unless_cancelled(self.term.azure.sleep(error.retry_after.max(RETRY_DELAY))).await?;

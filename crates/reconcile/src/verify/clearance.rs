@@ -63,7 +63,7 @@ impl Verifier {
                 let drift = Drift { class: DriftClass::Missing, ours, theirs: DriftSide::default() };
                 self.term.drifts.record(device, DriftAspect::Main, &drift, mapping.scope);
                 let earlier = || unread_hub(hub, QueryError::temporary("it has not answered"));
-                Err(postponed(query.trigger, failures.remove(&no).unwrap_or_else(earlier)))
+                Err(postponed(failures.remove(&no).unwrap_or_else(earlier)))
             }
             // Berth's own budget is no outage. It returns within seconds, and the hub may have the device.
             Clearance::Granted => {

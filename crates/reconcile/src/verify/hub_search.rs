@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use berth_core::reconcile::{Evidence, HubFact, Source, VerifyTrigger};
+use berth_core::reconcile::{Evidence, HubFact, Source};
 use berth_core::{DeviceId, Hub, Topology};
 use futures_util::future::join_all;
 
@@ -135,13 +135,14 @@ pub(super) fn silent_hub() -> QueryError {
     QueryError::temporary("it does not answer Berth's probes")
 }
 
-/// Turns the failure of a hub into that of a check which the leader repeats. A sweep need not wait and retry it.
-pub(super) fn postponed(trigger: VerifyTrigger, error: QueryError) -> QueryError {
+/// Turns the failure of a hub into that of a check which the leader repeats.
+///
+/// A report can share the check of a sweep. Without a delay, its app would take the hub's "not found" as final.
+pub(super) fn postponed(error: QueryError) -> QueryError {
     if error.cause.is_budget_spent() {
         return error;
     }
-    let error = QueryError::temporary(error.problem);
-    if trigger.is_unattended() { QueryError { retry_after: Duration::ZERO, ..error } } else { error }
+    QueryError { cause: FailureCause::Postponed, ..QueryError::temporary(error.problem) }
 }
 
 /// Adds the next step to the failure of a hub that keeps an absence unproven.

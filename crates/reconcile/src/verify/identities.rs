@@ -183,7 +183,7 @@ impl Verifier {
             if case.trigger.is_full_check() && !error.cause.is_budget_spent() {
                 self.queue_repeat(case.device, case.trigger, None);
             }
-            postponed(case.trigger, unread_hub(hub, error))
+            postponed(unread_hub(hub, error))
         })
     }
 
@@ -204,7 +204,7 @@ impl Verifier {
         let is_report = case.trigger.follows_hub_miss();
         let result = match case.mapping {
             _ if case.trigger.may_retire() && !is_mapped && !is_assigned && self.health.is_down(hub) => {
-                Err(postponed(case.trigger, unread_hub(hub, silent_hub())))
+                Err(postponed(unread_hub(hub, silent_hub())))
             }
             // A hub also answers "not found" for a disabled device. So the report can replace an unreadable registry only
             // for an assigned device. Otherwise apps would wait for a revoked one as if it were registering.
