@@ -69,7 +69,8 @@ fn read_bytes(input: &mut dyn Read, bytes_max: u64) -> io::Result<Zeroizing<Vec<
 }
 
 fn normalize(decoded: &str) -> Secret {
-    let (mut text, mut is_after_cr) = (String::with_capacity(decoded.len()), false);
+    let mut text = String::with_capacity(decoded.len());
+    let mut is_after_cr = false;
     for character in decoded.chars() {
         match character {
             // Each part of a concatenated file can have one.

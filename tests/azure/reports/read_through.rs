@@ -1,4 +1,4 @@
-//! What a single lookup learns from Azure under default settings, and what it says if it cannot ask.
+//! Tests single lookups that read through to Azure under default settings, and their answers when Azure is unavailable.
 
 use crate::bed::helpers::A;
 use crate::bed::{AzureBed, DPS, SCOPE, emulator, fail};

@@ -201,7 +201,8 @@ impl Table {
                 }
                 Column::Label(key) => {
                     // No export has this column, and a label value may start with `'` and a space.
-                    let (labels, value) = (device.labels.get_or_insert_default(), cell(bytes, str::trim));
+                    let labels = device.labels.get_or_insert_default();
+                    let value = cell(bytes, str::trim);
                     if !value.is_empty() {
                         labels.push((key.clone(), value.into_owned()));
                     }

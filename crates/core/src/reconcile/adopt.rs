@@ -1,5 +1,6 @@
 //! Resolves drift at an operator's request.
 
+use super::judge::assign;
 use super::{Drift, DriftClass};
 use crate::{Assign, DeviceId, EvidenceSource, Mapping, Origin, Precondition, Status};
 
@@ -53,23 +54,11 @@ pub fn adopt(device: &DeviceId, mapping: &Mapping, drift: &Drift) -> Option<Assi
     if !drift.is_adoptable() {
         return None;
     }
-    let hub = drift.theirs.hub.clone();
+    let hub = drift.theirs.hub.as_ref();
     // DPS's record names a hub even if the identity there is disabled. Adopting that hub must not end a revocation.
     let stays_disabled = hub.is_some() && mapping.status == Status::Disabled;
     let status = if stays_disabled { Status::Disabled } else { drift.theirs.status? };
-    Some(Assign {
-        device: device.clone(),
-        origin: if hub.is_some() { Origin::Adopted } else { mapping.origin },
-        hub,
-        status: Some(status),
-        labels: None,
-        merge_labels: false,
-        provenance: None,
-        scope: None,
-        registration: None,
-        precondition: Precondition::Epoch(mapping.epoch),
-        evidence: EvidenceSource::Dps,
-    })
+    Some(*assign(device, mapping, hub, status, EvidenceSource::Dps))
 }
 
 /// Builds the command that adds an unknown identity as a device without DPS.

@@ -1,4 +1,4 @@
-//! What one check has learned about a device, and which of those facts count for each rule.
+//! The facts that one check has gathered about a device, and the rules that select from them.
 //!
 //! A check only adds facts. No view depends on their order: an identity outranks an absence, and any answer a failure.
 
@@ -49,7 +49,7 @@ pub enum Source {
     Listing,
 }
 
-/// What the other hubs say about taking a device's hub away.
+/// Whether the other hubs allow a device's retirement.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Clearance {
     Granted,

@@ -513,7 +513,7 @@ fn change_status(
     }
 }
 
-fn assign(
+pub(super) fn assign(
     device: &DeviceId,
     mapping: &Mapping,
     hub: Option<&HubName>,
