@@ -6,7 +6,7 @@ use std::time::Duration;
 use berth_client::Client;
 use berth_client::v1::{self, MemberPhase, MigrationPhase};
 use berth_tests::history::Device;
-use berth_tests::load::{device_id, hub_name};
+use berth_tests::load::{device_id, hub_name, hub_number};
 use futures_util::FutureExt as _;
 use futures_util::future::join_all;
 
@@ -92,6 +92,7 @@ impl Sim {
             for migration in migrations.iter().filter(|migration| is_open(migration)) {
                 let awaited = self.awaited_members(migration);
                 self.restart_devices_at_third_hubs(&awaited);
+                self.restart_devices_without_record(migration, &awaited);
                 self.end_rollback_without_sleepers(migration);
                 let is_ready = awaited.is_empty();
                 self.call(OPERATOR, help(self.operator.clone(), migration.clone(), is_ready, has_evacuation));
@@ -133,6 +134,23 @@ impl Sim {
             let number = device_number(&member.device_id).unwrap();
             let is_third = |hub: &u32| hub_name(*hub) != member.from && hub_name(*hub) != member.to;
             let Some(hub) = hubs.get(&number).copied().filter(is_third) else { continue };
+            self.record.log(format!("the operator restarts {} at hub {hub}", member.device_id));
+            let azure = Arc::clone(&self.azure);
+            self.call(AZURE, async move { restart(&azure, number, hub).await });
+        }
+    }
+
+    /// A rollback deletes the record of a member that has just reached a lost target. If that hub returns, the device
+    /// stays connected to it. Berth then tells the operator that the device must register again.
+    fn restart_devices_without_record(&mut self, migration: &v1::Migration, members: &[v1::MigrationMember]) {
+        let [_, target] = hubs_of(migration);
+        let hubs = self.true_hubs();
+        for member in members.iter().filter(|member| member.hindrance_kind == "NOT_AT_SOURCE") {
+            let number = device_number(&member.device_id).unwrap();
+            if hubs.contains_key(&number) {
+                continue;
+            }
+            let hub = hub_number(&target).unwrap();
             self.record.log(format!("the operator restarts {} at hub {hub}", member.device_id));
             let azure = Arc::clone(&self.azure);
             self.call(AZURE, async move { restart(&azure, number, hub).await });
