@@ -230,7 +230,9 @@ before(async () => {
   cluster.env.BERTH_TLS = 'certs/node';
   // The resolver rule keeps the browser's own background requests on this machine.
   const rules = `MAP ${REBOUND_NAME} ${stalling.subnet}.1, MAP * ~NOTFOUND, EXCLUDE 127.*`;
-  const args = ['--disable-quic', '--no-proxy-server', `--host-resolver-rules=${rules}`];
+  // Chromium would otherwise stop the website's requests to a private address itself. Not every browser does.
+  const spaces = `--ip-address-space-overrides=${stalling.address(0)}=public`;
+  const args = ['--disable-quic', '--no-proxy-server', `--host-resolver-rules=${rules}`, spaces];
   [browser] = await Promise.all([
     chromium.launch({ executablePath: process.env.BERTH_CHROMIUM, args }),
     cluster.startFleet({ nodes: 3, devices: 40, moreArguments: () => ['--tls', 'certs/node', '--access', 'access.toml'] }),
@@ -747,13 +749,13 @@ test('a website that has rebound its name cannot use a plain node, even with a t
   await page.route(`${origin}/`, (route) => route.fulfill({ contentType: 'text/html', body: '<title>Other</title>' }));
   await page.goto(origin);
   for (const header of ['authorization', 'berth-authorization']) {
-    for (const [method, path] of [['GET', '/v1/devices'], ['DELETE', `/v1/devices/${meter(0)}`]]) {
+    for (const [method, path] of [['GET', '/v1/devices'], ['DELETE', `/v1/devices/${meter(1)}`]]) {
       const request = { path, options: { method, headers: { [header]: 'x' } } };
       const answer = await page.evaluate(async ({ path, options }) => (await fetch(path, options)).json(), request);
       assert.equal(answer.reason, 'HOST_NOT_ALLOWED', `${method} with ${header}`);
     }
   }
-  assert.equal((await stalling.json(`lookup ${meter(0)}`)).device_id, meter(0));
+  assert.equal((await stalling.json(`lookup ${meter(1)}`)).device_id, meter(1));
 });
 
 test('the first page of a fleet with 200 hubs is under 100 KB', async (t) => {

@@ -79,8 +79,9 @@ fn role_file_without_tls_is_refused() {
     let roles = concat!(env!("CARGO_MANIFEST_DIR"), "/../deploy/access.toml");
     let line = configure(&dir, "server", &format!("data_dir = 'DIR/data'\naccess = '{roles}'"));
     for flags in ["--check", "--check --insecure"] {
-        let error = cli.fail(&format!("{line} {flags}"));
-        assert!(error.contains("set `tls`") && error.contains("remove `access`"), "{error}");
+        let output = cli.run(&format!("{line} {flags}"));
+        assert_eq!(output.code, Some(2), "{output:?}");
+        assert!(output.err.contains("set `tls`") && output.err.contains("remove `access`"), "{output:?}");
     }
 }
 

@@ -6,7 +6,8 @@ use std::process::Stdio;
 use super::*;
 
 const DROPPED: &str = "TELEMETRY_DROPPED";
-const MOVE: &str = "--from old.azure-devices.net --to new.azure-devices.net";
+/// Without its prefix, a name could also be a stamp's, and only the leader can confirm that it is not.
+const MOVE: &str = "--from hub:old.azure-devices.net --to hub:new.azure-devices.net";
 
 /// A hub whose names, addresses and white space differ from those of every other hub.
 fn resource(name: &str) -> Value {
