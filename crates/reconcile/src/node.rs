@@ -33,7 +33,8 @@ pub struct NodeContext {
     pub quotas: Quotas,
     /// Enforces [`WAITING_MAX`].
     pub(crate) waiting: Semaphore,
-    tasks: Mutex<JoinSet<()>>,
+    /// `None` after the node has stopped.
+    tasks: Mutex<Option<JoinSet<()>>>,
 }
 
 impl NodeContext {
@@ -51,7 +52,7 @@ impl NodeContext {
             metrics,
             quotas,
             waiting: Semaphore::new(WAITING_MAX),
-            tasks: Mutex::default(),
+            tasks: Mutex::new(Some(JoinSet::new())),
         }
     }
 
@@ -103,6 +104,8 @@ impl NodeContext {
 
     fn track(&self, task: BoxFuture<'static, ()>) {
         let mut tasks = self.tasks.lock();
+        // A request can start a query while the node stops. Nothing would abort it, and it would keep the store open.
+        let Some(tasks) = tasks.as_mut() else { return };
         while tasks.try_join_next().is_some() {}
         tasks.spawn(task);
     }
@@ -110,20 +113,16 @@ impl NodeContext {
     /// Waits until each spawned task has ended.
     #[cfg(test)]
     pub(crate) async fn join_tasks(&self) {
-        while !self.tasks.lock().is_empty() {
-            let tasks = std::mem::take(&mut *self.tasks.lock());
+        let take = || self.tasks.lock().as_mut().map(std::mem::take);
+        while let Some(tasks) = take().filter(|tasks| !tasks.is_empty()) {
             tasks.join_all().await;
         }
     }
 
     /// Aborts all queries in flight and waits for their tasks to end.
     pub async fn stop(&self) {
-        // A task may start a scan while it is being aborted.
-        loop {
-            let mut tasks = std::mem::take(&mut *self.tasks.lock());
-            if tasks.is_empty() {
-                return;
-            }
+        let tasks = self.tasks.lock().take();
+        if let Some(mut tasks) = tasks {
             tasks.shutdown().await;
         }
     }
