@@ -20,12 +20,17 @@ fn by_id(device: &str, consistency: Consistency) -> v1::LookupRequest {
     v1::LookupRequest {
         device: Some(Device::DeviceId(device.to_owned())),
         consistency: Some(consistency.to_message()),
+        ..Default::default()
     }
 }
 
 fn by_registration(id: &str, scope: &str) -> v1::LookupRequest {
     let registration = v1::RegistrationRef { registration_id: id.to_owned(), scope: scope.to_owned() };
-    v1::LookupRequest { device: Some(Device::Registration(registration)), consistency: None }
+    v1::LookupRequest {
+        device: Some(Device::Registration(registration)),
+        consistency: None,
+        ..Default::default()
+    }
 }
 
 fn found(response: tonic::Response<v1::LookupResponse>) -> (v1::ResponseHeader, v1::LookupResult) {
@@ -161,7 +166,11 @@ async fn invalid_batch_error_names_the_field() {
     assert!(error.to_string().contains("10001 IDs"), "{error}");
     let (_, error) = expect_error(server.lookups.batch_lookup(packed(pack_ids::<&str>([]))).await);
     assert_eq!(field(error), "packed_device_ids");
-    let long = v1::LookupRequest { device: Some(Device::DeviceId("x".repeat(100_000))), consistency: None };
+    let long = v1::LookupRequest {
+        device: Some(Device::DeviceId("x".repeat(100_000))),
+        consistency: None,
+        ..Default::default()
+    };
     assert_eq!(server.lookups.lookup(long).await.unwrap_err().code(), Code::OutOfRange);
     server.stop().await;
 }

@@ -74,7 +74,9 @@ fn calls(fuzz: &mut Fuzzer) -> Vec<(&'static str, Vec<Vec<u8>>)> {
         };
         v1::ImportRequest { message: Some(v1::import_request::Message::Chunk(chunk)) }.encode_to_vec()
     };
-    let lookup = |device| v1::LookupRequest { consistency: local(), device: Some(device) }.encode_to_vec();
+    let lookup = |device| {
+        v1::LookupRequest { consistency: local(), device: Some(device), ..Default::default() }.encode_to_vec()
+    };
     let registration = v1::RegistrationRef { registration_id: "r0".to_owned(), scope: "0ne001".to_owned() };
     let filter = v1::ListRequest::default().encode_to_vec();
     vec![

@@ -47,6 +47,7 @@ impl Found {
             revision: at.revision,
             hub_state: Name::new(at.hub_state.into()),
             r#move: at.moving.map(|moving| Move::new(&(&moving).into())),
+            doubt: at.doubt.map(|doubt| Name::new(doubt.into())),
             routing: None,
         };
         let source = match at.source {

@@ -1,14 +1,17 @@
 //! The agent's routes.
 
 use std::borrow::Cow;
+use std::future::ready;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use berth_client::{Attempt, Call, RetriesEnded, in_trace, with_problem};
+use berth_client::v1::OperationKind;
+use berth_client::{Attempt, Call, ResolveError, RetriesEnded, in_trace, with_problem};
 use berth_edge::call_log;
 use berth_edge::failure_log::FailedCall;
 use berth_frontend::buffers::BodyError;
+use berth_json::names::Name;
 use berth_web::AllowedHosts;
 use berth_web::parts::{self, BODY_BYTES_MAX, Problem};
 use bytes::Bytes;
@@ -35,6 +38,7 @@ const TEXT: &str = "text/plain; charset=utf-8";
 const OPENMETRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 const BODY_TIMEOUT: Duration = Duration::from_secs(30);
 pub(crate) const RESPONSE_TIME_MAX: Duration = Duration::from_millis(250);
+const HELD_RETRY_AFTER: Duration = Duration::from_secs(5);
 /// The memory of a batch's row and its JSON, apart from the copies of its ID.
 const ROW_BYTES: usize = 512;
 
@@ -45,6 +49,10 @@ type Answer = Result<Response<Body>, Problem>;
 struct LookupQuery {
     /// Marks the first lookup of a hub operation, which waits while DPS is assigning the device.
     timeout_ms: Option<u32>,
+    /// What that operation does. Its `attempt` carries this and `accept_loss` to the retries.
+    kind: Option<Name<OperationKind>>,
+    #[serde(default)]
+    accept_loss: bool,
 }
 
 #[derive(Deserialize)]
@@ -135,16 +143,21 @@ async fn lookup(agent: &Agent, request: &Request<Incoming>) -> Answer {
     let query: LookupQuery = parts::form(request.uri().query().unwrap_or_default().as_bytes())?;
     let id = device_in(request.uri().path()).unwrap_or_default();
     call_log::note_device(&id);
-    let attempt = match query.timeout_ms {
-        Some(timeout) => agent.resolver.first_attempt(&id, time_limit(timeout)).await,
-        None => agent
-            .resolver
-            .with_deadline(requested_limit(agent, request)?)
-            .resolve(&id)
-            .await
-            .map(Attempt::new),
+    let attempt = if query.timeout_ms.is_some() || query.kind.is_some() || query.accept_loss {
+        let deadline =
+            query.timeout_ms.map_or_else(|| requested_limit(agent, request), |ms| Ok(time_limit(ms)))?;
+        let kind = query.kind.and_then(|kind| kind.number().try_into().ok()).unwrap_or_default();
+        let call = Call { deadline, kind, accept_loss: query.accept_loss, ..Call::default() };
+        let end = Instant::now() + deadline;
+        async { hold(agent, agent.resolver.first_attempt(&id, call).await?, end).await }.await
+    } else {
+        agent.resolver.with_deadline(requested_limit(agent, request)?).resolve(&id).await.map(Attempt::new)
     };
     Ok(respond_with_attempt(&attempt.map_err(errors::for_resolution)?, Duration::ZERO))
+}
+
+async fn hold(agent: &Agent, attempt: Attempt, deadline: Instant) -> Result<Attempt, ResolveError> {
+    agent.resolver.hold(attempt, deadline, |_| ready(true)).await
 }
 
 async fn batch(agent: &Agent, caller: &str, request: Request<Incoming>) -> Answer {
@@ -171,24 +184,27 @@ async fn retry(agent: &Agent, caller: &str, request: Request<Incoming>) -> Answe
     let kind = failure.classify(&failed_at.hub)?;
     let deadline = timeout_ms.map_or(Call::default().deadline, time_limit);
     let started = Instant::now();
-    let call = Call { deadline, repeatable, only_reads };
+    let call = Call { deadline, repeatable, only_reads, ..Call::default() };
     let (result, problem) = with_problem(agent.resolver.next_attempt(attempt, kind, call)).await;
-    match result {
-        Ok(next) => Ok(respond_with_attempt(&next, deadline.saturating_sub(started.elapsed()))),
-        Err(RetriesEnded { at, again_after, .. }) => {
-            call_log::note_hub(&at.hub);
-            let advice = match again_after {
-                Some(_) => "its last error may be temporary, so try again later",
-                None => "return its last error",
-            };
-            let problem = problem.map(|problem| format!(": {problem}")).unwrap_or_default();
-            let detail = format!(
-                "the operation on device `{}` at `{}` must not run again in this call{problem}; {advice}",
-                at.device_id, at.hub
-            );
-            Err(Problem::new(StatusCode::CONFLICT, "RETRIES_ENDED", detail).with_retry_after(again_after))
-        }
-    }
+    let (at, again_after, problem) = match result {
+        Ok(next) => match hold(agent, next, started + deadline).await {
+            Ok(next) => return Ok(respond_with_attempt(&next, deadline.saturating_sub(started.elapsed()))),
+            // The app keeps the error of its last attempt, which may have run.
+            Err(held) => (failed_at, Some(HELD_RETRY_AFTER), Some(held.to_string())),
+        },
+        Err(RetriesEnded { at, again_after, .. }) => (*at, again_after, problem),
+    };
+    call_log::note_hub(&at.hub);
+    let advice = match again_after {
+        Some(_) => "its last error may be temporary, so try again later",
+        None => "return its last error",
+    };
+    let problem = problem.map(|problem| format!(": {problem}")).unwrap_or_default();
+    let detail = format!(
+        "the operation on device `{}` at `{}` must not run again in this call{problem}; {advice}",
+        at.device_id, at.hub
+    );
+    Err(Problem::new(StatusCode::CONFLICT, "RETRIES_ENDED", detail).with_retry_after(again_after))
 }
 
 fn respond_with_attempt(attempt: &Attempt, remaining: Duration) -> Response<Body> {

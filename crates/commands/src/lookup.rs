@@ -144,8 +144,11 @@ async fn fetch_row(client: &Client, args: &LookupArgs, id: &str) -> Result<Row, 
     } else {
         Device::DeviceId(id.to_owned())
     };
-    let request =
-        v1::LookupRequest { device: Some(device), consistency: Some(args.read.consistency.clone()) };
+    let request = v1::LookupRequest {
+        device: Some(device),
+        consistency: Some(args.read.consistency.clone()),
+        ..Default::default()
+    };
     if !args.routing {
         return response_row(id, &client.lookup_request(request).await?, None);
     }

@@ -413,7 +413,7 @@ impl Directory {
 
 fn device_count(command: &Command) -> u64 {
     match command {
-        Command::Assign(_) | Command::Remove(_) | Command::ClearScope(_) => 1,
+        Command::Assign(_) | Command::Remove(_) | Command::ClearScope(_) | Command::SetMark(_) => 1,
         Command::BatchAssign(assigns) => assigns.len() as u64,
         Command::BatchRemove(removes) => removes.len() as u64,
         Command::Learn(learn) => learn.devices.len() as u64,

@@ -1,6 +1,7 @@
 //! The commands in the replicated log.
 
 use crate::disconnect::Trial;
+use crate::doubt::Mark;
 use crate::migration::{Memo, MigrationSpec, Nudge, Rollback, TrafficUpdate};
 use crate::topology::edit::TopologyEdit;
 use crate::{
@@ -40,6 +41,16 @@ pub enum Command {
     Learn(Learn),
     /// Removes a device's scope and registration ID, and keeps its epoch. Must not be proposed below feature level 10.
     ClearScope(Remove),
+    /// Must not be proposed below feature level 11.
+    SetMark(SetMark),
+}
+
+/// Sets or ends a mapping's mark, and keeps its epoch and its revision.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct SetMark {
+    pub device: DeviceId,
+    pub epoch: Epoch,
+    pub mark: Option<Mark>,
 }
 
 /// Registration IDs that were read from DPS. Storing them changes no epoch and no migration membership.

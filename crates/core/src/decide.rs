@@ -5,6 +5,7 @@ mod clear_scope;
 mod dedup;
 mod learn;
 mod ledger;
+mod mark;
 mod migration;
 mod remove;
 mod topology;
@@ -33,6 +34,7 @@ pub fn decide(view: &impl View, proposal: &Proposal, revision: Revision, now: Ti
         Command::BatchRemove(batch) => remove::batch(view, batch, revision),
         Command::Learn(learn) => learn::registrations(view, learn, revision),
         Command::ClearScope(request) => clear_scope::one(view, request, revision),
+        Command::SetMark(request) => mark::set(view, request, revision),
         Command::Topology(edit) => topology::edit(view, edit, revision),
         Command::CreateMigration(spec) => migration::create(view, spec, proposal, revision, now),
         Command::Migration(step) => migration::step(view, step, proposal, revision, now),

@@ -35,6 +35,7 @@ pub mod cost;
 mod decide;
 mod delta;
 pub mod disconnect;
+pub mod doubt;
 pub mod history;
 pub mod hop;
 pub mod id;
@@ -60,7 +61,7 @@ mod view;
 pub use backoff::Backoff;
 pub use command::{
     Assign, BATCH_DEVICES_MAX, Command, Learn, MemberEvent, MemberUpdate, MigrationAction, MigrationStep,
-    Precondition, Proposal, Provenance, Remove, StageChunk,
+    Precondition, Proposal, Provenance, Remove, SetMark, StageChunk,
 };
 pub use decide::{check_precondition, decide, resolve_status};
 pub use delta::{Decision, Delta};

@@ -61,6 +61,17 @@ impl QuotaConfig {
         self.dps_limit(&self.registrations, scope, DPS_REGISTRATIONS_PER_MINUTE)
     }
 
+    /// Returns the messages that a hub allows each day (IoT Hub, quotas and throttling). Each twin read uses one.
+    pub fn daily_messages(&self, hub: &Hub) -> u64 {
+        let per_unit = match hub.tier {
+            Tier::F1 => 8_000,
+            Tier::B1 | Tier::S1 | Tier::Unknown => 400_000,
+            Tier::B2 | Tier::S2 => 6_000_000,
+            Tier::B3 | Tier::S3 => 300_000_000,
+        };
+        self.hub_factor(hub) * hub_units(hub) * per_unit
+    }
+
     /// Returns the operations per minute that Berth may use.
     pub fn operation_budget(&self, scope: &Scope) -> u64 {
         self.dps_operations(scope) * u64::from(scope.budget_percent) / 100

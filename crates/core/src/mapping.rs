@@ -1,5 +1,6 @@
 //! The mapping of a device to its hub.
 
+use crate::doubt::Mark;
 use crate::migration::Member;
 use crate::{DeviceId, Epoch, HubNo, LabelSetNo, RegistrationId, Revision, ScopeNo, Timestamp};
 
@@ -127,6 +128,8 @@ pub struct Mapping {
     pub labels: LabelSetNo,
     /// Set while the device is in a migration.
     pub member: Option<Member>,
+    /// Set from feature level 11. It ends when the hub changes.
+    pub mark: Option<Mark>,
 }
 
 impl Mapping {

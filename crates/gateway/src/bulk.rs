@@ -181,9 +181,6 @@ impl BulkCall<'_> {
             Ok(at) => at,
             Err(error) => return self.locate_unresolved(item, error, deadline).await,
         };
-        if item.writes_only_twin() {
-            self.proxy.check_twin_write(&at, deadline).await?;
-        }
         let is_new =
             item.may_create_device() && self.check_create(item, &at.hub, &self.hubs, deadline).await?;
         if is_new && at.moving.as_ref().is_some_and(is_between_hubs) {
@@ -280,12 +277,20 @@ impl BulkCall<'_> {
     async fn follow(&self, item: &BulkItem, deadline: Instant) -> Result<Destination, GatewayError> {
         let device = item.device.as_str();
         let remaining = deadline.saturating_duration_since(Instant::now());
-        let call = Call { deadline: remaining, repeatable: true, only_reads: false };
+        let call = Call {
+            deadline: remaining,
+            repeatable: true,
+            accept_loss: !item.writes_only_twin(),
+            ..Call::default()
+        };
         let mut drift = None;
-        let search =
-            self.proxy.strict_resolver.with_device_or_drift(device, call, &mut drift, |at| async move {
-                self.proxy.probe(&at.hub, device, deadline).await.map(|()| at.hub)
-            });
+        let search = self.proxy.strict_resolver.with_device_or_drift(
+            device,
+            call,
+            &mut drift,
+            |_| std::future::ready(true),
+            |at| async move { self.proxy.probe(&at.hub, device, deadline).await.map(|()| at.hub) },
+        );
         let result = Box::pin(search).await;
         match result {
             Ok(hub) => Ok(Destination::at(hub, false)),

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use berth_azure::id::DeviceId;
 use berth_azure::{Relay, RelayedBody};
-use berth_client::v1::{DriftClass, MemberPhase, NegativeKind, ReconcileDeviceRequest};
+use berth_client::v1::{DriftClass, MemberPhase, NegativeKind, OperationKind, ReconcileDeviceRequest};
 use berth_client::{
     Call, DeviceError, HubFailure as _, HubFailureKind, Moving, NoHub, ResolveError, Resolved, Resolver,
     Source,
@@ -140,12 +140,15 @@ impl Proxy {
             was_missing,
             permit,
         };
-        let (repeatable, only_reads) = (operation.is_read(), operation.is_read());
-        let call = Call { deadline: remaining, repeatable, only_reads };
+        let call = Call { repeatable: operation.is_read(), ..self.call(operation, remaining) };
         let mut drift = None;
-        let future =
-            self.resolver_for(operation)
-                .with_device_or_drift(device.as_str(), call, &mut drift, |at| hub_call.attempt(at));
+        let future = self.resolver_for(operation).with_device_or_drift(
+            device.as_str(),
+            call,
+            &mut drift,
+            |_| std::future::ready(true),
+            |at| hub_call.attempt(at),
+        );
         let result = Box::pin(future).await;
         let response = match result {
             Ok(response) => {
@@ -210,6 +213,18 @@ impl Proxy {
             }
         };
         Ok(relay_response(response))
+    }
+
+    /// Describes an operation to the resolver. A change to an identity never waits for doubt to end.
+    pub(crate) fn call(&self, operation: Operation, deadline: Duration) -> Call {
+        let kind = match operation {
+            Operation::InvokeMethod => OperationKind::Method,
+            Operation::SendMessage => OperationKind::Message,
+            _ if operation.is_read() => OperationKind::Read,
+            _ => OperationKind::Write,
+        };
+        let accept_loss = kind == OperationKind::Write && !operation.writes_twin();
+        Call { deadline, kind, accept_loss, ..Call::default() }
     }
 
     /// Reads and direct methods may use a fallback mapping. A read reports its source in a header, and a
@@ -284,9 +299,6 @@ struct IdentitySearch<'a> {
 impl HubCall<'_> {
     async fn attempt(self, at: Resolved) -> Result<Response<RelayedBody>, HubError> {
         self.acquire_permit(&at.hub)?;
-        if self.operation.writes_twin() {
-            self.proxy.check_twin_write(&at, self.deadline).await?;
-        }
         let result = match self.search {
             // The identity may be at neither hub. Creating it would make a duplicate with different keys.
             // Return a conflict if it is found, or "not found" so that the resolver waits.

@@ -43,7 +43,6 @@ mod policy;
 mod probes;
 mod proxy;
 mod refusals;
-mod rollback;
 mod route;
 mod run;
 mod start_error;

@@ -27,6 +27,9 @@ documents! {
         hub_state: Name<v1::AcceptState> = Name::new(found.hub_state),
         evidence: Option<Evidence> = found.evidence.as_ref().map(Evidence::new),
         r#move: Option<Move> = found.r#move.as_ref().map(Move::new),
+        /// Set if the hub could lose a twin write or a message.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        doubt: Option<Name<v1::Doubt>> = Name::optional(found.doubt),
     }
 
     /// The device has no usable hub.
@@ -141,6 +144,9 @@ pub struct BatchFound {
     pub revision: u64,
     pub hub_state: Name<v1::AcceptState>,
     pub r#move: Option<Move>,
+    /// Set if the hub could lose a twin write or a message.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub doubt: Option<Name<v1::Doubt>>,
     /// The hub's routing endpoints, if they were requested.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub routing: Option<Endpoints>,
@@ -174,6 +180,7 @@ pub fn batch_rows(
             revision: *response.revisions.get(position)?,
             hub_state: Name::new(hub.state),
             r#move: numbered(&response.moves, response.move_numbers.get(position)).map(Move::new),
+            doubt: response.doubts.get(position).copied().and_then(Name::optional),
             routing: routing.map(|routing| endpoints(&hub.hub, routing)),
         }))
     };

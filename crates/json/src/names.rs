@@ -98,6 +98,8 @@ names! {
     tls_mode(TlsMode) strips "TLS_MODE_";
     observation(HubObservation) strips "HUB_OBSERVATION_";
     on_error(OnError) strips "ON_ERROR_";
+    doubt(Doubt) strips "DOUBT_";
+    operation_kind(OperationKind) strips "OPERATION_KIND_";
 }
 
 /// A value of `E` that is written as its name. Parsing ignores case and accepts `-` for `_`.

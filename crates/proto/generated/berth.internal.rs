@@ -1632,7 +1632,7 @@ pub struct FetchSnapshotRequest {}
 pub struct ForwardRequest {
     #[prost(
         oneof = "forward_request::Call",
-        tags = "1, 2, 3, 5, 6, 7, 12, 13, 14, 15, 20, 30, 31"
+        tags = "1, 2, 3, 5, 6, 7, 12, 13, 14, 15, 20, 30, 31, 32"
     )]
     pub call: ::core::option::Option<forward_request::Call>,
 }
@@ -1679,6 +1679,9 @@ pub mod forward_request {
         /// Adds devices to the leader's backlog. The response is empty.
         #[prost(message, tag = "31")]
         RefusedReports(super::RefusedReports),
+        /// Fails if the mapped hub could lose a write. Otherwise the response is empty. Requires feature level 11.
+        #[prost(message, tag = "32")]
+        AdmitWrite(super::Verify),
     }
 }
 /// The reports that a follower has refused because their scope had no budget.
@@ -1698,7 +1701,7 @@ pub struct ReadThrough {
     #[prost(string, tag = "1")]
     pub device_id: ::prost::alloc::string::String,
 }
-/// Verifies a device that has no usable hub in the directory.
+/// Names the mapping that a lookup has read, for the leader to verify.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Verify {
     /// Device ID.

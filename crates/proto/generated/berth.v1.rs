@@ -650,6 +650,85 @@ impl MemberPhase {
         }
     }
 }
+/// What an operation does at a device's hub. A hub accepts a write or a message at any identity, even at one that the
+/// device does not use, so Berth holds those two kinds while the mapping is in doubt.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum OperationKind {
+    /// An operation that does not state its kind counts as a write.
+    Unspecified = 0,
+    /// Reads a twin or an identity.
+    Read = 1,
+    /// Invokes a direct method.
+    Method = 2,
+    /// Sends a cloud-to-device message.
+    Message = 3,
+    /// Changes a twin, or anything else that the hub stores.
+    Write = 4,
+}
+impl OperationKind {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "OPERATION_KIND_UNSPECIFIED",
+            Self::Read => "OPERATION_KIND_READ",
+            Self::Method => "OPERATION_KIND_METHOD",
+            Self::Message => "OPERATION_KIND_MESSAGE",
+            Self::Write => "OPERATION_KIND_WRITE",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "OPERATION_KIND_UNSPECIFIED" => Some(Self::Unspecified),
+            "OPERATION_KIND_READ" => Some(Self::Read),
+            "OPERATION_KIND_METHOD" => Some(Self::Method),
+            "OPERATION_KIND_MESSAGE" => Some(Self::Message),
+            "OPERATION_KIND_WRITE" => Some(Self::Write),
+            _ => None,
+        }
+    }
+}
+/// Reason that a write or a message at the mapped hub could be lost.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum Doubt {
+    /// Berth has no such reason.
+    Unspecified = 0,
+    /// A migration has switched lookups to this hub, and Azure has not confirmed the device there.
+    Switched = 1,
+    /// A rollback has switched lookups back. The device may be at the migration's target, or may still leave for it.
+    Returning = 2,
+    /// A check has found that the device has registered or connected at another hub.
+    SeenElsewhere = 3,
+}
+impl Doubt {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "DOUBT_UNSPECIFIED",
+            Self::Switched => "DOUBT_SWITCHED",
+            Self::Returning => "DOUBT_RETURNING",
+            Self::SeenElsewhere => "DOUBT_SEEN_ELSEWHERE",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "DOUBT_UNSPECIFIED" => Some(Self::Unspecified),
+            "DOUBT_SWITCHED" => Some(Self::Switched),
+            "DOUBT_RETURNING" => Some(Self::Returning),
+            "DOUBT_SEEN_ELSEWHERE" => Some(Self::SeenElsewhere),
+            _ => None,
+        }
+    }
+}
 /// State of a stamp or hub.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
@@ -996,6 +1075,16 @@ pub struct GetResponse {
     /// The mapping.
     #[prost(message, optional, tag = "2")]
     pub mapping: ::core::option::Option<Mapping>,
+    /// Set if the mapping is in doubt.
+    #[prost(enumeration = "Doubt", tag = "3")]
+    pub doubt: i32,
+    /// Host names of the hubs at which a move may have left or made a copy of the identity: the other hub of the device's
+    /// open move, and that of the evacuation that set its hub. Offline hubs are omitted.
+    #[prost(string, repeated, tag = "4")]
+    pub copy_hubs: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// With SEEN_ELSEWHERE: the hub of that sighting, if the topology has it. Its identity may belong to another device.
+    #[prost(string, tag = "5")]
+    pub seen_at: ::prost::alloc::string::String,
 }
 /// Selects the devices that match every field that is set.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -3880,6 +3969,10 @@ pub struct LookupRequest {
     /// Read consistency. The default is linearizable.
     #[prost(message, optional, tag = "3")]
     pub consistency: ::core::option::Option<Consistency>,
+    /// The operation that needs the hub. With MESSAGE or WRITE, the lookup fails with DEVICE_UNVERIFIED if that hub could
+    /// lose it. A lookup without a kind is never held.
+    #[prost(enumeration = "OperationKind", tag = "4")]
+    pub kind: i32,
     /// Device ID or registration ID.
     #[prost(oneof = "lookup_request::Device", tags = "1, 2")]
     pub device: ::core::option::Option<lookup_request::Device>,
@@ -3950,6 +4043,9 @@ pub struct LookupResult {
     /// The device's move. Set only while the device is a member of a migration.
     #[prost(message, optional, tag = "12")]
     pub r#move: ::core::option::Option<Move>,
+    /// Set if the mapping is in doubt. It is also set if the leader has let a write pass all the same.
+    #[prost(enumeration = "Doubt", tag = "13")]
+    pub doubt: i32,
 }
 /// A negative result: the device has no usable hub.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -4007,6 +4103,9 @@ pub struct BatchLookupResponse {
     /// For each ID, a 1-based index into `moves`, or 0 if the device is not moving. Empty if no device is moving.
     #[prost(uint32, repeated, tag = "8")]
     pub move_numbers: ::prost::alloc::vec::Vec<u32>,
+    /// For each ID, the doubt about its mapping. Empty if no mapping is in doubt.
+    #[prost(enumeration = "Doubt", repeated, tag = "9")]
+    pub doubts: ::prost::alloc::vec::Vec<i32>,
 }
 /// A hub in a batch response.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -10423,11 +10522,17 @@ pub struct FollowRequest {
     pub observation: i32,
     /// Lets the node take the first hub from its own replica: `bounded` or `local`. Other levels are linearizable.
     ///
-    /// The node uses that read only if it names a hub and has no `move`. Otherwise the lookup is linearizable. A request
-    /// with a token ignores this field. Omit it if you start a new loop after a failure, because the replica may name a
-    /// hub that is gone. A write to an outdated hub can be lost.
+    /// The node uses that read only if it names a hub and has no `move` or `doubt`. Otherwise the lookup is linearizable.
+    /// A request with a token ignores this field. Omit it if you start a new loop after a failure, because the replica may
+    /// name a hub that is gone. A write to an outdated hub can be lost.
     #[prost(message, optional, tag = "4")]
     pub first_step: ::core::option::Option<Consistency>,
+    /// What the operation does. The default is a write. The token carries it, so later requests need not repeat it.
+    #[prost(enumeration = "OperationKind", tag = "5")]
+    pub kind: i32,
+    /// Gives a write or a message the mapped hub even while that is in doubt. The token carries it.
+    #[prost(bool, tag = "6")]
+    pub accept_loss: bool,
 }
 /// The next step of the operation.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -10567,6 +10672,8 @@ pub mod follow_service_client {
         /// Start each operation without a token. If the hub does not find the device, or the device is offline, send the token
         /// with that observation. After a wait, send only the token. The loop ends within 32 hub calls, and within five minutes
         /// of the first failure. Any node continues it.
+        ///
+        /// A write or a message gets no `call` at a hub that could lose it. That step fails with DEVICE_UNVERIFIED instead.
         ///
         /// Fails like a linearizable `Lookup` or a `Report`. After UNAVAILABLE, RESOURCE_EXHAUSTED or DEADLINE_EXCEEDED, wait
         /// for a second and repeat the request. A damaged token, or one of another device or cluster, is an INVALID_ARGUMENT.

@@ -20,8 +20,8 @@ use berth_core::{LabelError, Labels, RequestId, SoftLimit};
 use uuid::Uuid;
 
 pub use device::{
-    AssignReader, assignment_message, filter_labels, mapping_evidence_message, mapping_message,
-    precondition_from,
+    AssignReader, assignment_message, doubt_message, filter_labels, mapping_evidence_message,
+    mapping_message, precondition_from,
 };
 pub use enums::{
     absence_from, absence_message, drift_from, drift_message, evidence_from, evidence_message, kind_message,

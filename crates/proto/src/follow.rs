@@ -3,7 +3,9 @@
 use std::time::{Duration, SystemTime};
 
 use crate::v1::report_response::Result as ReportResult;
-use crate::v1::{DriftClass, LookupResult, MemberPhase, Move, NegativeKind, ReportFinding, ReportResponse};
+use crate::v1::{
+    DriftClass, LookupResult, MemberPhase, Move, NegativeKind, OperationKind, ReportFinding, ReportResponse,
+};
 
 /// Maximum hub calls of one operation. The delays grow, so this is enough for a long deadline.
 pub const CALLS_MAX: u32 = 32;
@@ -31,6 +33,19 @@ const PENDING_DELAY_MAX: Duration = Duration::from_secs(5);
 /// In the `problem` of a report, only the text after these words can name a file or a credential.
 /// Gateways of 0.9.0 hide that text by these words, so they must not change.
 pub const NO_ACCESS: &str = "no access to Azure";
+
+/// Returns true if an operation must not run at a hub that could lose it.
+pub fn is_guarded(kind: OperationKind, accept_loss: bool) -> bool {
+    !accept_loss && !matches!(kind, OperationKind::Read | OperationKind::Method)
+}
+
+/// Returns the wait for a device that has yet to reach the hub that lookups name, or `None` if the caller must give up.
+///
+/// The cluster scales `suggested` by the age of the switch. A device that is over a minute late is probably asleep, so the
+/// caller gets a temporary error instead of waiting until its deadline.
+pub fn pending_delay(suggested: Duration) -> Option<Duration> {
+    (suggested < scale_delay(DEFAULT_DELAY, MOVE_GRACE_PERIOD)).then(|| suggested.min(PENDING_DELAY_MAX))
+}
 
 /// A hub call that has not reached its device.
 #[derive(Debug, Clone, Copy)]
@@ -166,11 +181,7 @@ fn retry_without_hub(failure: &Failure<'_>, kind: NegativeKind, report: &ReportR
         // Lookups have switched before the device, as in an evacuation. The finding is cached and can outlast the
         // arrival, so only a call to the hub shows it.
         _ if report.drift() == DriftClass::Pending => {
-            // The cluster scales its delay by the age of the mapping. A device that is over a minute late is probably
-            // asleep, so the caller gets a temporary error instead of waiting until its deadline.
-            let delay = suggested_delay(report);
-            let is_late = delay >= scale_delay(DEFAULT_DELAY, MOVE_GRACE_PERIOD);
-            Some(if is_late { NOT_ARRIVED } else { Decision::CallAfter(delay.min(PENDING_DELAY_MAX)) })
+            Some(pending_delay(suggested_delay(report)).map_or(NOT_ARRIVED, Decision::CallAfter))
         }
         // The source hub has removed a member's identity, and the target does not have it yet. Outside a move, the
         // same answer means that the device is gone.

@@ -156,6 +156,11 @@ impl Reconciler {
         self.leader().ok_or(ApiError::NotLeader { leader: None })?.verifier.recheck(device, epoch).await
     }
 
+    /// See [`Verifier::admit_write`](crate::Verifier::admit_write).
+    pub async fn admit_write(&self, device: &DeviceId, epoch: Epoch) -> Result<(), ApiError> {
+        self.leader().ok_or(ApiError::NotLeader { leader: None })?.verifier.admit_write(device, epoch).await
+    }
+
     /// See [`Verifier::read_through`](crate::Verifier::read_through).
     pub async fn read_through(&self, device: &DeviceId) -> Result<(), ApiError> {
         self.leader().ok_or(ApiError::NotLeader { leader: None })?.verifier.read_through(device).await

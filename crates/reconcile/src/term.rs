@@ -9,6 +9,7 @@ pub mod drift;
 pub mod enrolled_ids;
 pub mod epoch_cache;
 pub mod group_index;
+pub(crate) mod held_writes;
 pub mod repeats;
 mod rows;
 pub(crate) mod sweep_results;
@@ -30,6 +31,7 @@ use crate::term::drift::Drifts;
 use crate::term::enrolled_ids::EnrolledIds;
 use crate::term::epoch_cache::EpochCache;
 use crate::term::group_index::GroupIndex;
+use crate::term::held_writes::HeldWrites;
 use crate::term::repeats::Repeats;
 use crate::term::sweep_results::SweepResults;
 
@@ -38,6 +40,7 @@ pub struct Term {
     pub drifts: Drifts,
     pub cache: DeviceCache,
     pub(crate) absences: Absences,
+    pub(crate) held_writes: Mutex<HeldWrites>,
     pub(crate) repeats: Mutex<Repeats>,
     pub sweep_results: Mutex<SweepResults>,
     pub group_index: GroupIndex,
@@ -66,6 +69,7 @@ impl Term {
             cache: DeviceCache::new(Arc::clone(&node.clock)),
             absences: Absences::new(Arc::clone(&node.clock)),
             node: Arc::clone(node),
+            held_writes: Mutex::default(),
             repeats: Mutex::default(),
             sweep_results: Mutex::default(),
             group_index: GroupIndex::default(),

@@ -27,6 +27,7 @@ mod group_listing;
 mod hub_loss;
 mod hub_search;
 mod identities;
+mod marks;
 mod operator;
 mod placement;
 pub mod priority;
@@ -42,11 +43,13 @@ mod singleflight;
 #[cfg(test)]
 mod tests;
 mod without_dps;
+mod writes;
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
 
-use berth_core::DeviceId;
+use berth_core::doubt::Doubt;
+use berth_core::{DeviceId, Epoch};
 use parking_lot::Mutex;
 
 use self::flights::{FlightKey, FlightResult};
@@ -55,6 +58,7 @@ use crate::ids::RegistrationIds;
 use crate::probes::hub_health::HubHealth;
 use crate::term::Term;
 use crate::term::epoch_cache::EpochCache;
+use crate::term::held_writes::WriteCheck;
 
 #[derive(Clone)]
 pub struct Verifier {
@@ -62,6 +66,7 @@ pub struct Verifier {
     ids: RegistrationIds,
     health: HubHealth,
     flights: Arc<SingleFlight<FlightKey, FlightResult>>,
+    write_flights: Arc<SingleFlight<(DeviceId, Epoch, Doubt), WriteCheck>>,
     /// The devices of the backlog whose records have shown no move.
     unmoved: Arc<Mutex<EpochCache<DeviceId, ()>>>,
     /// Counts the rounds of the backlog. Each begins with another lane.
@@ -70,6 +75,14 @@ pub struct Verifier {
 
 impl Verifier {
     pub(crate) fn new(term: Arc<Term>, ids: RegistrationIds, health: HubHealth) -> Self {
-        Self { term, ids, health, flights: Arc::default(), unmoved: Arc::default(), rounds: Arc::default() }
+        Self {
+            term,
+            ids,
+            health,
+            flights: Arc::default(),
+            write_flights: Arc::default(),
+            unmoved: Arc::default(),
+            rounds: Arc::default(),
+        }
     }
 }

@@ -144,6 +144,14 @@ impl Api {
                 self.reconciler.recheck(&device, Epoch(verify.epoch)).await?;
                 peer::forward_response::Answer::LookAgain(peer::Empty {})
             }
+            Some(peer::forward_request::Call::AdmitWrite(mapping)) => {
+                // The follower may have applied the cause of the doubt first.
+                self.directory.barrier().await?;
+                self.reconciler
+                    .admit_write(&parse_device_id(&mapping.device_id)?, Epoch(mapping.epoch))
+                    .await?;
+                return Ok(peer::ForwardResponse::default());
+            }
             Some(peer::forward_request::Call::Allocate(request)) => {
                 let response = self.allocator().handle_forwarded(&request).await?;
                 peer::forward_response::Answer::Allocated(response)

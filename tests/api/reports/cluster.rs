@@ -95,7 +95,10 @@ impl TestCluster {
             let mut lookups = lookup_client(node);
             let found = loop {
                 let device = Some(v1::lookup_request::Device::DeviceId(device.to_owned()));
-                match lookups.lookup(v1::LookupRequest { device, consistency: None }).await {
+                match lookups
+                    .lookup(v1::LookupRequest { device, consistency: None, ..Default::default() })
+                    .await
+                {
                     Ok(response) => break response.into_inner().result,
                     // An election is in progress, or the budget is exhausted.
                     Err(status) => assert!(

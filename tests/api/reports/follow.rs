@@ -180,7 +180,7 @@ async fn thousand_waiting_operations_leave_their_channel_free() {
 
     let device = Some(v1::lookup_request::Device::DeviceId(ID.to_owned()));
     let mut lookups = LookupServiceClient::new(channel.clone());
-    lookups.lookup(v1::LookupRequest { device, consistency: None }).await.unwrap();
+    lookups.lookup(v1::LookupRequest { device, consistency: None, ..Default::default() }).await.unwrap();
     let resumed = join_all(waiting.iter().map(|wait| step(&wait.token, Unspecified))).await;
     assert!(resumed.iter().all(|step| hub(step) == HUB_1));
     assert_eq!(bed.azure_api.registration_queries(), 1);

@@ -18,6 +18,7 @@ pub fn lookup_request(device: &str, consistency: Consistency) -> v1::LookupReque
     v1::LookupRequest {
         device: Some(v1::lookup_request::Device::DeviceId(device.to_owned())),
         consistency: Some(consistency.to_message()),
+        ..Default::default()
     }
 }
 

@@ -154,7 +154,7 @@ async fn lookup_detects_first_registration() {
     // A lookup by registration ID also rechecks.
     let registration = v1::RegistrationRef { registration_id: "reg-1".to_owned(), scope: SCOPE.to_owned() };
     let device = Some(v1::lookup_request::Device::Registration(registration));
-    let request = v1::LookupRequest { device, consistency: None };
+    let request = v1::LookupRequest { device, consistency: None, ..Default::default() };
     let response = bed.server.lookups.lookup(request).await.unwrap().into_inner();
     let Some(LookupOutcome::Found(found)) = response.result else { panic!("{response:?}") };
     assert_eq!((found.hub.as_str(), found.epoch), (HUB_2, epoch + 1));

@@ -203,6 +203,7 @@ impl<'a> SecretsScenario<'a> {
             let request = v1::LookupRequest {
                 device: Some(v1::lookup_request::Device::DeviceId(device.clone())),
                 consistency: None,
+                ..Default::default()
             };
             let path = format!("{DPS}/registrations/{device}");
             let (azure, channel) = (self.azure, self.channel.clone());
@@ -306,6 +307,7 @@ impl<'a> SecretsScenario<'a> {
                 let request = v1::LookupRequest {
                     device: Some(v1::lookup_request::Device::DeviceId(device.to_owned())),
                     consistency: None,
+                    ..Default::default()
                 };
                 let response = LookupServiceClient::new(channel.clone()).lookup(request).await;
                 let _ = self.record("Lookup", response);

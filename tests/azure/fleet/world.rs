@@ -26,8 +26,13 @@ use crate::{KEY, OTHER_KEY};
 pub const ACTOR: &str = "operator";
 const QUOTA_FACTOR: u32 = 100;
 /// An app gives up on a device that is offline or still moving.
-pub const APP_CALL: Call =
-    Call { deadline: Duration::from_millis(150), repeatable: false, only_reads: false };
+pub const APP_CALL: Call = Call {
+    deadline: Duration::from_millis(150),
+    repeatable: false,
+    only_reads: false,
+    kind: berth_client::v1::OperationKind::Method,
+    accept_loss: false,
+};
 const TWIN_WARNINGS: [&str; 5] = [
     "will not carry twins",
     "will be overwritten",

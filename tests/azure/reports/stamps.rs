@@ -257,7 +257,7 @@ async fn read_through_asks_a_hung_scope_last() {
     // The client would repeat a lookup that has timed out.
     let mut lookups = v1::lookup_service_client::LookupServiceClient::new(bed.node.channel());
     let device = Some(v1::lookup_request::Device::DeviceId("new-000001".to_owned()));
-    lookups.lookup(v1::LookupRequest { device, consistency: None }).await.unwrap();
+    lookups.lookup(v1::LookupRequest { device, consistency: None, ..Default::default() }).await.unwrap();
     assert!(bed.are_at(&["new-000001".to_owned()], Some(HEALTHY)));
 }
 

@@ -134,6 +134,7 @@ fn mapping(model: &Model) -> impl Strategy<Value = Mapping> + use<> {
             registration: Registration::SameAsDevice,
             labels: LabelSetNo::EMPTY,
             member: None,
+            mark: None,
         },
     )
 }
@@ -198,6 +199,7 @@ proptest! {
             registration: Registration::SameAsDevice,
             labels: LabelSetNo::EMPTY,
             member: None,
+            mark: None,
         };
         let registration = ObservedRegistration::Assigned {
             hub: hub(HUBS[at]),
@@ -251,6 +253,7 @@ proptest! {
             registration: Registration::SameAsDevice,
             labels: LabelSetNo::EMPTY,
             member: None,
+            mark: None,
         };
         let older = match &registration {
             ObservedRegistration::Assigned { updated, .. } | ObservedRegistration::Failed { updated, .. } => {
@@ -547,6 +550,7 @@ fn hub_identity_decides_when_dps_agrees() {
         registration: Registration::SameAsDevice,
         labels: LabelSetNo::EMPTY,
         member: None,
+        mark: None,
     };
     let same = ObservedRegistration::Assigned { hub: hub(HUBS[0]), device: device.clone(), updated: None };
     let verdict = |status, registration: &ObservedRegistration, identity| {

@@ -235,6 +235,12 @@ fn check_rows(before: &Model, after: &Model, proposal: &Proposal, now: Timestamp
             assert_eq!(expected, effective_mappings(after), "only the scope and the registration ID change");
             return;
         }
+        Command::SetMark(request) => {
+            let mut expected = effective_mappings(before);
+            expected.get_mut(&request.device).unwrap().mark = request.mark;
+            assert_eq!(expected, effective_mappings(after), "only the mark changes");
+            return;
+        }
         Command::Learn(_) => {
             let without_ids = |model| {
                 let mut rows = effective_mappings(model);

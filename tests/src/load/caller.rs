@@ -169,16 +169,17 @@ impl Caller {
         let consistency = Some(consistency);
         if let [single] = devices {
             let device = Some(v1::lookup_request::Device::DeviceId(device_id(*single)));
-            let response = match client.lookup(v1::LookupRequest { device, consistency }).await {
-                Ok(response) => response.into_inner(),
-                Err(status) => match ApiError::from(&status) {
-                    // These devices always have a hub and are never removed.
-                    lost @ ApiError::NoHub { .. } if *single < DEVICES => {
-                        panic!("node {} has lost a device: {lost}", node + 1)
-                    }
-                    _ => return None,
-                },
-            };
+            let response =
+                match client.lookup(v1::LookupRequest { device, consistency, ..Default::default() }).await {
+                    Ok(response) => response.into_inner(),
+                    Err(status) => match ApiError::from(&status) {
+                        // These devices always have a hub and are never removed.
+                        lost @ ApiError::NoHub { .. } if *single < DEVICES => {
+                            panic!("node {} has lost a device: {lost}", node + 1)
+                        }
+                        _ => return None,
+                    },
+                };
             let seen = match response.result? {
                 v1::lookup_response::Result::Found(found) => Some(observed_mapping(&found)?),
                 // This result has no revision of the last change, so the checker cannot use it.

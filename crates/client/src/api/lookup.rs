@@ -52,7 +52,7 @@ impl Client {
         consistency: Option<v1::Consistency>,
     ) -> Result<v1::LookupResponse, Error> {
         let device = Some(v1::lookup_request::Device::DeviceId(device_id.to_owned()));
-        self.lookup_request(v1::LookupRequest { device, consistency }).await
+        self.lookup_request(v1::LookupRequest { device, consistency, ..Default::default() }).await
     }
 
     /// Like [`Client::lookup`], by registration ID. `scope` may be empty unless several scopes have the ID.
@@ -65,7 +65,7 @@ impl Client {
         let reference =
             v1::RegistrationRef { registration_id: registration_id.to_owned(), scope: scope.to_owned() };
         let device = Some(v1::lookup_request::Device::Registration(reference));
-        self.lookup_request(v1::LookupRequest { device, consistency }).await
+        self.lookup_request(v1::LookupRequest { device, consistency, ..Default::default() }).await
     }
 
     /// Looks up at most 10,000 devices at one revision. Returns one result per ID, in order. A device without

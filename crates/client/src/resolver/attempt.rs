@@ -1,12 +1,14 @@
 //! The step between two attempts of a hub operation. `with_device` and the agent share it. The retry decisions are
 //! in `rules`.
 
+mod hold;
 mod token;
 
+use std::borrow::Cow;
 use std::time::Duration;
 
 use berth_proto::error::ApiError;
-use berth_proto::follow::{CALLS_MAX, DEFAULT_DELAY, is_misplaced, scale_delay};
+use berth_proto::follow::{CALLS_MAX, DEFAULT_DELAY, is_guarded, is_misplaced, scale_delay};
 use berth_proto::v1;
 use futures_util::future::BoxFuture;
 use tokio::time::Instant;
@@ -14,7 +16,7 @@ use tokio::time::Instant;
 use super::Resolver;
 use super::hub::{Call, HubFailureKind};
 use super::hub_retries::hub_backoff;
-use super::response::{ResolveError, Resolved};
+use super::response::{ResolveError, Resolved, Source};
 use super::rules::{self, ReportOutcome, RetryAction, RetryHistory};
 use crate::transport::call::DEADLINE_MAX;
 
@@ -25,6 +27,8 @@ const PREVIOUS_HUB_TIMEOUT: Duration = Duration::from_secs(5);
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Attempt {
     at: Resolved,
+    kind: v1::OperationKind,
+    accept_loss: bool,
     /// Replaces `at.hub` for this attempt only.
     previous_hub: Option<String>,
     has_tried_previous_hub: bool,
@@ -57,6 +61,8 @@ impl Attempt {
     pub fn new(at: Resolved) -> Self {
         Self {
             at,
+            kind: v1::OperationKind::Unspecified,
+            accept_loss: false,
             previous_hub: None,
             has_tried_previous_hub: false,
             runs: 0,
@@ -89,26 +95,36 @@ impl Attempt {
 
 // The futures are boxed, so that other crates do not compile them again.
 impl Resolver {
-    /// Starts a call. Waits up to `timeout` while DPS is assigning the device.
+    /// Starts a call. Waits up to its deadline while DPS is assigning the device. Pass each attempt to [`Self::hold`].
     #[doc(hidden)]
     #[inline(never)]
     pub fn first_attempt<'a>(
         &'a self,
         device_id: &'a str,
-        timeout: Duration,
+        call: Call,
     ) -> BoxFuture<'a, Result<Attempt, ResolveError>> {
         Box::pin(async move {
             let now = Instant::now();
-            let deadline = now + timeout.min(DEADLINE_MAX);
+            let deadline = now + call.deadline.min(DEADLINE_MAX);
+            let (kind, accept_loss) = (call.stated_kind(), call.accept_loss);
+            let resolver = self.for_operation(kind, accept_loss);
             let found = match self.first_step_age_max {
                 // Boxing keeps the default's future small.
-                Some(age_max) => Box::pin(self.resolve_first_step(device_id, age_max, deadline)).await,
-                None => self.resolve_when_assigned(device_id, deadline).await,
+                Some(age_max) => Box::pin(resolver.resolve_first_step(device_id, age_max, deadline)).await,
+                None => resolver.resolve_when_assigned(device_id, deadline).await,
             };
             let at = found?;
             self.shared.hub_retries.record_call(&at.hub, now);
-            Ok(Attempt { call_started: now, ..Attempt::new(at) })
+            Ok(Attempt { kind, accept_loss, call_started: now, ..Attempt::new(at) })
         })
+    }
+
+    /// A fallback may have missed a move. If the old hub keeps a copy, it would accept a write and lose it.
+    fn for_operation(&self, kind: v1::OperationKind, accept_loss: bool) -> Cow<'_, Self> {
+        if is_guarded(kind, accept_loss) && self.last_resort != Source::Linearizable {
+            return Cow::Owned(self.with_last_resort(Source::Linearizable));
+        }
+        Cow::Borrowed(self)
     }
 
     /// Reports a failure, waits if necessary, and returns the next attempt. `call.deadline` is the remaining time.
@@ -116,11 +132,17 @@ impl Resolver {
     #[inline(never)]
     pub fn next_attempt(
         &self,
-        failed: Attempt,
+        mut failed: Attempt,
         kind: HubFailureKind,
         call: Call,
     ) -> BoxFuture<'_, Result<Attempt, RetriesEnded>> {
-        Box::pin(self.advance(failed, kind, call))
+        // An app of the agent can state `only_reads` with its retries alone.
+        if failed.kind == v1::OperationKind::Unspecified {
+            failed.kind = call.stated_kind();
+        }
+        Box::pin(async move {
+            self.for_operation(failed.kind, failed.accept_loss).advance(failed, kind, call).await
+        })
     }
 
     async fn advance(
@@ -147,8 +169,9 @@ impl Resolver {
             (kind == HubFailureKind::Offline).then(|| attempt.offline_since.unwrap_or(attempt.started));
         let mut history =
             RetryHistory { retried_immediately: attempt.retried_immediately, ..RetryHistory::default() };
-        let may_read_previous =
-            call.only_reads && !attempt.has_tried_previous_hub && kind == HubFailureKind::NotFound;
+        let may_read_previous = attempt.kind == v1::OperationKind::Read
+            && !attempt.has_tried_previous_hub
+            && kind == HubFailureKind::NotFound;
         loop {
             let (action, outcome) = match rules::action_for_error(kind, call.repeatable) {
                 Some(action) => (action, ReportOutcome::default()),

@@ -320,6 +320,7 @@ impl LastKnownCache {
             epoch: entry.epoch,
             revision: entry.revision,
             moving: None,
+            doubt: None,
             source: Source::LastKnown,
             age,
         })

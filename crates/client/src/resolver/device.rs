@@ -1,13 +1,14 @@
 //! Runs an operation at a device's hub and follows the device if it moves. `attempt` chooses each attempt's hub.
 
-use std::future::Future;
+use std::future::{Future, ready};
 
+use berth_proto::follow::DEFAULT_DELAY;
 use berth_proto::v1::DriftClass;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use super::Resolver;
 use super::attempt::RetriesEnded;
-use super::hub::{Call, DeviceError, HubFailure};
+use super::hub::{Call, DeviceError, HubFailure, HubFailureKind};
 use super::response::Resolved;
 use crate::transport::call::DEADLINE_MAX;
 
@@ -24,6 +25,9 @@ impl Resolver {
     ///   only in the first half of [`Call::deadline`].
     /// - If the outcome is unknown, the resolver retries only if [`Call::repeatable`] is set.
     ///
+    /// A write or a message runs only at a hub that Berth does not expect to lose it. Otherwise it waits as for a moving
+    /// device, and fails with `DEVICE_UNVERIFIED`. Set [`Call::kind`] for a read or a method, which are never held.
+    ///
     /// With [`Call::only_reads`], the operation may also run at the previous hub while the device is still
     /// registered there. It runs at most 33 times, and never after the deadline.
     pub async fn with_device<T, E, F, Fut>(
@@ -37,16 +41,18 @@ impl Resolver {
         Fut: Future<Output = Result<T, E>>,
         E: HubFailure,
     {
-        self.with_device_or_drift(device_id, call, &mut None, operation).await
+        self.with_device_or_drift(device_id, call, &mut None, |_| ready(true), operation).await
     }
 
     /// Like [`Self::with_device`], for `berth gateway`. A failure also sets `drift` to [`RetriesEnded::misplaced`].
+    /// A held write fails instead of waiting if `may_wait` returns false.
     #[doc(hidden)]
-    pub async fn with_device_or_drift<T, E, F, Fut>(
+    pub async fn with_device_or_drift<T, E, F, Fut, Wait: Future<Output = bool>>(
         &self,
         device_id: &str,
         call: Call,
         drift: &mut Option<DriftClass>,
+        mut may_wait: impl FnMut(Resolved) -> Wait,
         mut operation: F,
     ) -> Result<T, DeviceError<E>>
     where
@@ -56,15 +62,26 @@ impl Resolver {
     {
         let deadline = Instant::now() + call.deadline.min(DEADLINE_MAX);
         let remaining = || deadline.saturating_duration_since(Instant::now());
-        let mut attempt =
-            self.first_attempt(device_id, remaining()).await.map_err(DeviceError::Unresolved)?;
+        let mut attempt = self.first_attempt(device_id, call).await.map_err(DeviceError::Unresolved)?;
+        // The last attempt with an unknown outcome. `Unresolved` would tell the caller that nothing has run.
+        let mut may_have_run = None;
         loop {
+            if attempt.is_held() {
+                let held = Box::pin(self.hold(attempt, deadline, &mut may_wait)).await;
+                attempt = held.map_err(|error| match may_have_run.take() {
+                    Some((failure, at)) => {
+                        DeviceError::Failed { failure, at, again_after: Some(DEFAULT_DELAY) }
+                    }
+                    None => DeviceError::Unresolved(error),
+                })?;
+            }
             let failure = match timeout_at(deadline, operation(attempt.target())).await {
                 Ok(Ok(output)) => return Ok(output),
                 Ok(Err(failure)) => failure,
                 Err(_) => return Err(DeviceError::TimedOut { at: Box::new(attempt.target()) }),
             };
             let kind = failure.seen();
+            let unknown_at = (kind == HubFailureKind::Unknown).then(|| Box::new(attempt.target()));
             // An attempt at the previous hub never replaces `failure`.
             attempt = loop {
                 let next =
@@ -81,6 +98,7 @@ impl Resolver {
                 }
                 attempt = next;
             };
+            may_have_run = unknown_at.map(|at| (failure, at)).or(may_have_run);
         }
     }
 }

@@ -310,6 +310,7 @@ fn decode_registration(
         epoch: 0,
         revision: 0,
         moving: None,
+        doubt: None,
         source: Source::Dps,
         age: Duration::ZERO,
     })

@@ -1,6 +1,6 @@
 //! Takes the first hub of an operation from a node's replica, if the caller has chosen that.
 //!
-//! The answer counts only if it names a hub and has no move. In every other case, the ordinary lookup decides.
+//! The answer counts only if it names a hub, and has no move and no doubt. In every other case, the ordinary lookup decides.
 
 use std::pin::pin;
 use std::time::Duration;
@@ -22,7 +22,7 @@ impl Resolver {
     /// or [`local`] read. Any other level restores the default. To keep that read near, also call
     /// [`Client::prefer_endpoints`](crate::Client::prefer_endpoints).
     ///
-    /// The read counts only if it names a hub and the device is not in a migration. Its source is then
+    /// The read counts only if it names a hub, and has no move and no doubt. Its source is then
     /// [`Source::Bounded`](crate::Source::Bounded), whatever the last resort. All other lookups work as without this
     /// choice, including every lookup after a failure.
     ///
@@ -75,7 +75,8 @@ impl Resolver {
         };
         let rows = self.shared.submit(ReadClass::FirstStep, &lookup, true).wait(deadline).await?.ok()?;
         let found = decode_row(&rows.answer, rows.first, device_id).ok()?.ok()?;
-        if found.moving.is_some() || found.age > age_max || self.shared.has_seen_newer(&device_ids, &rows) {
+        let may_change = found.moving.is_some() || found.doubt.is_some();
+        if may_change || found.age > age_max || self.shared.has_seen_newer(&device_ids, &rows) {
             return None;
         }
         // The node may have lost its quorum. If so, later failures must not wait for their reports.

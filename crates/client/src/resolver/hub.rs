@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use berth_azure::{AzureError, Missing};
+use berth_proto::v1::OperationKind;
 
 use super::response::{ResolveError, Resolved};
 
@@ -14,14 +15,35 @@ pub struct Call {
     /// Allows a retry after an attempt with an unknown outcome.
     pub repeatable: bool,
     /// Marks the operation as read-only. It may then run at the device's previous hub, which has the identity
-    /// until the device registers again.
+    /// until the device registers again. [`OperationKind::Read`] says the same.
     pub only_reads: bool,
+    /// What the operation does. Without a kind or `only_reads`, it is a write.
+    ///
+    /// A write or a message takes no fallback, and waits while its hub could lose it.
+    pub kind: OperationKind,
+    /// Lets a write or a message run wherever a method would. The hub may then accept it, and the device never get it.
+    pub accept_loss: bool,
+}
+
+impl Call {
+    pub(super) fn stated_kind(self) -> OperationKind {
+        match self.kind {
+            OperationKind::Unspecified if self.only_reads => OperationKind::Read,
+            kind => kind,
+        }
+    }
 }
 
 impl Default for Call {
-    /// Allows 30 seconds, because a moving device is briefly on no hub. Both flags are off.
+    /// Allows 30 seconds, because a moving device is briefly on no hub. The operation is a write.
     fn default() -> Self {
-        Self { deadline: Duration::from_secs(30), repeatable: false, only_reads: false }
+        Self {
+            deadline: Duration::from_secs(30),
+            repeatable: false,
+            only_reads: false,
+            kind: OperationKind::Unspecified,
+            accept_loss: false,
+        }
     }
 }
 
@@ -78,7 +100,7 @@ pub enum HubFailureKind {
 /// An error from [`Resolver::with_device`](crate::Resolver::with_device).
 #[derive(Debug, thiserror::Error)]
 pub enum DeviceError<E> {
-    /// The device could not be resolved. The operation never ran.
+    /// The device could not be resolved, or its hub could lose the write. The operation never ran.
     #[error(transparent)]
     Unresolved(ResolveError),
     /// The operation failed. It was not retryable, or the deadline or retry budget ran out.

@@ -25,6 +25,8 @@ pub struct Resolved {
     pub revision: u64,
     /// Set if the device is in a migration.
     pub moving: Option<Moving>,
+    /// Set if the hub could lose a twin write or a message. A fallback from the cache or DPS shows no doubt.
+    pub doubt: Option<v1::Doubt>,
     /// Where the result came from.
     pub source: Source,
     /// Upper bound on the result's age, or [`Duration::MAX`] if unknown.
@@ -155,6 +157,7 @@ pub(super) fn decode_found(
     Resolved {
         device_id: device_id.to_owned(),
         hub_state: found.hub_state(),
+        doubt: decode_doubt(found.doubt),
         hub: found.hub,
         stamp: found.stamp,
         epoch: found.epoch,
@@ -206,9 +209,15 @@ pub(super) fn decode_row(
         moving: table_entry(&response.moves, response.move_numbers.get(index))
             .cloned()
             .map(Moving::from_proto),
+        doubt: response.doubts.get(index).copied().and_then(decode_doubt),
         source: if answer.is_linearizable { Source::Linearizable } else { Source::Bounded },
         age: age_bound(response.header.as_ref()),
     }))
+}
+
+/// A doubt of a later release must hold a write too, so it becomes `Some(Unspecified)`.
+fn decode_doubt(doubt: i32) -> Option<v1::Doubt> {
+    (doubt != 0).then(|| doubt.try_into().unwrap_or_default())
 }
 
 /// Returns the entry with a 1-based number. 0 means no entry.

@@ -11,7 +11,7 @@ use crate::test_bed::ResolverBed;
 const THROTTLED: HubFailureKind = HubFailureKind::Throttled { retry_after: None };
 
 fn within(deadline: Duration) -> Call {
-    Call { deadline, repeatable: true, only_reads: false }
+    Call { deadline, repeatable: true, ..Call::default() }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

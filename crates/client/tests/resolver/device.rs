@@ -22,7 +22,13 @@ impl HubFailure for MockHubError {
     }
 }
 
-const SHORT_CALL: Call = Call { deadline: Duration::from_secs(3), repeatable: false, only_reads: false };
+const SHORT_CALL: Call = Call {
+    deadline: Duration::from_secs(3),
+    repeatable: false,
+    only_reads: false,
+    kind: berth_client::v1::OperationKind::Method,
+    accept_loss: false,
+};
 
 /// Hubs that return scripted errors, then succeed.
 #[derive(Clone, Default)]

@@ -10,7 +10,13 @@ use berth_client::{
 use crate::device::{MockHubError, MockHubs};
 use crate::test_bed::{ResolverBed, fast_fallback};
 
-const SHORT_CALL: Call = Call { deadline: Duration::from_secs(2), repeatable: false, only_reads: false };
+const SHORT_CALL: Call = Call {
+    deadline: Duration::from_secs(2),
+    repeatable: false,
+    only_reads: false,
+    kind: berth_client::v1::OperationKind::Method,
+    accept_loss: false,
+};
 
 /// Returns a node that has missed the move of `d-1` from `hub-1` to `hub-2`.
 async fn stale_bed() -> ResolverBed {

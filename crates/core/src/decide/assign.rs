@@ -186,6 +186,7 @@ impl<'v, V: View> AssignBatch<'v, V> {
                 registration,
                 labels,
                 member: None,
+                mark: current.as_ref().filter(|m| m.hub == hub && !is_retirement).and_then(|m| m.mark),
             };
             if let Some(current) = &current {
                 self.update_membership(assign, current, &mut mapping);

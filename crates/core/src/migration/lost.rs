@@ -48,6 +48,30 @@ impl Migrations {
         }
         None
     }
+
+    /// Returns the other hubs at which a move may have left or made a copy of the device's identity, except offline ones.
+    ///
+    /// `unconfirmed_by` is the migration that counts the device as unreachable. Its source may still have the device.
+    pub fn copy_hubs<'a>(
+        &self,
+        topology: &'a Topology,
+        mapping: &Mapping,
+        unconfirmed_by: Option<MigrationNo>,
+    ) -> Vec<&'a Hub> {
+        let mut hubs =
+            BTreeSet::from_iter(mapping.member.iter().flat_map(|member| [member.source, member.target]));
+        let is_membership = |no| mapping.member.is_some_and(|member| member.migration == no);
+        for migration in self.iter().filter(|migration| !is_membership(migration.head.no)) {
+            let keeps_copies = migration.spec.is_evacuation() || unconfirmed_by == Some(migration.head.no);
+            if keeps_copies && migration.may_have_set(mapping) {
+                let switches =
+                    migration.switches().filter(|(_, destination)| mapping.hub == Some(*destination));
+                hubs.extend(switches.map(|(origin, _)| origin));
+            }
+        }
+        let others = hubs.into_iter().filter(|no| mapping.hub != Some(*no)).filter_map(|no| topology.hub(no));
+        others.filter(|hub| !topology.is_offline(hub)).collect()
+    }
 }
 
 impl Migration {
@@ -71,10 +95,10 @@ impl Migration {
         if !is_back && mapping.origin != Origin::Migrated {
             return false;
         }
-        let rollback = self.history.values().find(|change| change.phase == Phase::RollingBack);
-        let Some(start) = rollback.or(self.history.values().next()) else { return false };
+        let created = self.history.values().next().map(|change| change.at);
+        let Some(start) = self.rollback_start().or(created) else { return false };
         let set_at = mapping.evidence.at.seconds();
-        start.at.seconds() <= set_at && self.ended_at().is_none_or(|end| set_at <= end.seconds())
+        start.seconds() <= set_at && self.ended_at().is_none_or(|end| set_at <= end.seconds())
     }
 
     fn has_given_up(&self, topology: &Topology, hub: &Hub) -> bool {

@@ -4,8 +4,10 @@
 //! it there.** A mapping that follows its device keeps this rule by itself. A cut-over and an immediate rollback switch
 //! lookups without evidence, so their members count from the switch until Azure confirms them.
 
+use std::ops::RangeInclusive;
+
 use super::{Member, MemberOutcome, Migration, Mode, Nudge, Phase};
-use crate::{HubNo, Mapping, Origin, Topology};
+use crate::{HubNo, Mapping, Origin, Timestamp, Topology};
 
 /// The options of a rollback.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -88,6 +90,18 @@ impl Migration {
             && self.head.phase == Phase::Completed
             && mapping.origin == Origin::Adopted
             && self.hub_pairs().any(|(source, _)| mapping.hub == Some(source))
+    }
+
+    /// Returns the seconds in which the migration can have given a straggler its hub.
+    pub(super) fn switch_span(&self) -> RangeInclusive<u32> {
+        let released = self.waves.iter().take(usize::from(self.head.released));
+        let start = released.map(|wave| wave.state.flipped_at.seconds()).min().unwrap_or(0);
+        start..=self.ended_at().map_or(u32::MAX, Timestamp::seconds)
+    }
+
+    /// Returns `None` if no rollback has begun.
+    pub fn rollback_start(&self) -> Option<Timestamp> {
+        self.history.values().find(|change| change.phase == Phase::RollingBack).map(|change| change.at)
     }
 
     /// Counts the former members that count as unreachable.

@@ -1,6 +1,7 @@
 //! The replicated state of migrations.
 
 use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use super::{
@@ -406,9 +407,18 @@ pub enum MigrationChange {
 pub struct Migrations {
     by_no: BTreeMap<MigrationNo, Arc<Migration>>,
     next: u32,
+    /// Each migration that has unreachable stragglers, with the seconds in which it has switched lookups.
+    with_stragglers: Vec<(MigrationNo, RangeInclusive<u32>)>,
 }
 
 impl Migrations {
+    /// Returns the migrations, newest first, that may have switched an unreachable straggler at `time`.
+    pub(crate) fn with_stragglers_from(&self, time: Timestamp) -> impl Iterator<Item = &Migration> {
+        let seconds = time.seconds();
+        let candidates = self.with_stragglers.iter().rev().filter(move |(_, span)| span.contains(&seconds));
+        candidates.filter_map(|(no, _)| self.get(*no))
+    }
+
     pub fn get(&self, no: MigrationNo) -> Option<&Migration> {
         self.by_no.get(&no).map(|migration| &**migration)
     }
@@ -589,13 +599,18 @@ impl Migrations {
             MigrationChange::Chunk(..) | MigrationChange::Outcome(..) => {}
             MigrationChange::Drop(no) => {
                 self.by_no.remove(no);
+                self.with_stragglers.retain(|(other, _)| other != no);
             }
         }
     }
 
     fn change(&mut self, no: MigrationNo, change: impl FnOnce(&mut Migration)) {
-        if let Some(migration) = self.by_no.get_mut(&no) {
-            change(Arc::make_mut(migration));
+        let Some(migration) = self.by_no.get_mut(&no) else { return };
+        change(Arc::make_mut(migration));
+        self.with_stragglers.retain(|(other, _)| *other != no);
+        if migration.unreachable_stragglers() > 0 {
+            let at = self.with_stragglers.partition_point(|(other, _)| *other < no);
+            self.with_stragglers.insert(at, (no, migration.switch_span()));
         }
     }
 

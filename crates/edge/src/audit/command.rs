@@ -120,6 +120,10 @@ fn describe_command(command: &Command) -> Subject<'_> {
         Command::ClearScope(request) => {
             Subject::new("device.clear_scope", format!("devices/{}", request.device), json!({}))
         }
+        Command::SetMark(request) => {
+            let details = json!({ "marked": request.mark.is_some() });
+            Subject::new("device.mark", format!("devices/{}", request.device), details)
+        }
         Command::Learn(learn) => Subject::new(
             "device.learn",
             format!("scopes/{}", learn.scope),

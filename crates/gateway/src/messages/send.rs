@@ -8,7 +8,7 @@ use berth_amqp::{Condition, Delivery, Refusal};
 use berth_azure::id::DeviceId;
 use berth_client::v1::DriftClass;
 use berth_client::{
-    Call, DeviceError, HubFailure as _, HubFailureKind, NoHub, ResolveError, Resolved, with_problem,
+    DeviceError, HubFailure as _, HubFailureKind, NoHub, ResolveError, Resolved, with_problem,
 };
 use berth_edge::failure_log::FailedCall;
 use parking_lot::Mutex;
@@ -80,7 +80,7 @@ impl<'a> MessageSend<'a> {
         let mut rechecks = 0;
         loop {
             let deadline = self.attempt_timeout()? + DEADLINE_MARGIN;
-            let call = Call { deadline, repeatable: false, only_reads: false };
+            let call = self.proxy.call(Operation::SendMessage, deadline);
             let mut drift = None;
             // A hub also queues for an identity that a device left behind, so a stale mapping would lose messages.
             // A recheck follows a failure, so it is no first step.
@@ -88,8 +88,13 @@ impl<'a> MessageSend<'a> {
                 if rechecks == 0 { &self.proxy.write_resolver } else { &self.proxy.strict_resolver };
             // A rejected message would lose its place in the order.
             let resolver = resolver.with_late_retries();
-            let sent =
-                resolver.with_device_or_drift(device.as_str(), call, &mut drift, |at| self.attempt(at));
+            let sent = resolver.with_device_or_drift(
+                device.as_str(),
+                call,
+                &mut drift,
+                |_| std::future::ready(true),
+                |at| self.attempt(at),
+            );
             let (Err(error), problem) = with_problem(pin!(sent)).await else { return Ok(()) };
             let delay = Box::pin(self.recheck_delay(&error, drift)).await?;
             let is_in_time = |delay: &Duration| Instant::now() + *delay < self.deadline;

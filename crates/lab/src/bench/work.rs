@@ -50,7 +50,8 @@ impl RequestScratch {
 
 impl Workload {
     pub(super) fn lookup(devices: u64, consistency: v1::Consistency) -> Self {
-        let rest = v1::LookupRequest { device: None, consistency: Some(consistency) }.encode_to_vec();
+        let rest = v1::LookupRequest { device: None, consistency: Some(consistency), ..Default::default() }
+            .encode_to_vec();
         Self { path: lookup_path("Lookup"), kind: RequestKind::Lookup { devices, rest } }
     }
 

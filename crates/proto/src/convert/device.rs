@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use berth_core::doubt::Doubt;
 use berth_core::migration::Migrations;
 use berth_core::{
     Assign, DeviceId, Epoch, EvidenceSource, HubName, Labels, Mapping, Origin, Precondition, Registration,
@@ -300,4 +301,14 @@ pub fn mapping_evidence_message(mapping: &Mapping) -> v1::Evidence {
 
 pub fn filter_labels(map: &BTreeMap<String, String>) -> Result<Labels, ApiError> {
     labels_from(map).map_err(|error| ApiError::invalid("filter.labels", error))
+}
+
+/// Returns the value of a `doubt` field.
+pub fn doubt_message(doubt: Option<Doubt>) -> i32 {
+    i32::from(match doubt {
+        None => v1::Doubt::Unspecified,
+        Some(Doubt::Switched { .. }) => v1::Doubt::Switched,
+        Some(Doubt::Returning { .. }) => v1::Doubt::Returning,
+        Some(Doubt::Marked(_)) => v1::Doubt::SeenElsewhere,
+    })
 }

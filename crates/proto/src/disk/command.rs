@@ -20,13 +20,14 @@ use std::collections::BTreeMap;
 use berth_core::{
     Assign, BATCH_DEVICES_MAX, Command, DeviceId, Epoch, Evidence, EvidenceSource, HubName, LABELS_MAX,
     Labels, Learn, Origin, Precondition, Proposal, Provenance, RegistrationId, Remove, RequestId, Revision,
-    ScopeName, Status, Timestamp,
+    ScopeName, SetMark, Status, Timestamp,
 };
 use bytes::Bytes;
 use xxhash_rust::xxh3::xxh3_128;
 
 use super::migration::{decode_migration_spec, encode_migration_spec};
 use super::migration_command::{put_step, take_step};
+use super::row::{put_mark, take_mark};
 use super::topology_edit::{decode_topology_edit, encode_topology_edit};
 use super::{ByteReader, CodecError, or_invalid, put_short_text, put_varint};
 
@@ -45,6 +46,8 @@ const KIND_LEARN: u8 = 7;
 const KIND_BATCH_REMOVE: u8 = 8;
 const KIND_LEARN_OVERRIDING: u8 = 9;
 const KIND_CLEAR_SCOPE: u8 = 10;
+const KIND_SET_MARK: u8 = 11;
+const KIND_END_MARK: u8 = 12;
 
 const HAS_HUB: u8 = 1;
 const HAS_STATUS: u8 = 1 << 1;
@@ -79,6 +82,8 @@ pub fn encode_proposal(proposal: &Proposal) -> Result<Bytes, CodecError> {
         Command::Learn(learn) if learn.overrides => KIND_LEARN_OVERRIDING,
         Command::Learn(_) => KIND_LEARN,
         Command::ClearScope(_) => KIND_CLEAR_SCOPE,
+        Command::SetMark(SetMark { mark: Some(_), .. }) => KIND_SET_MARK,
+        Command::SetMark(_) => KIND_END_MARK,
     });
     out.push(u8::from(proposal.request_id.is_some()));
     if let Some(id) = &proposal.request_id {
@@ -102,6 +107,11 @@ pub fn encode_proposal(proposal: &Proposal) -> Result<Bytes, CodecError> {
         Command::CreateMigration(spec) => out.extend_from_slice(&encode_migration_spec(spec)),
         Command::Migration(step) => put_step(&mut out, step)?,
         Command::Learn(learn) => put_learn(&mut out, learn)?,
+        Command::SetMark(SetMark { device, epoch, mark }) => {
+            put_short_text(&mut out, TYPE_NAME, device.as_str())?;
+            put_varint(&mut out, epoch.0);
+            mark.map_or(Ok(()), |mark| put_mark(&mut out, mark))?;
+        }
     }
     Ok(Bytes::from(out))
 }
@@ -146,6 +156,11 @@ pub fn decode_proposal(bytes: &[u8]) -> Result<Proposal, CodecError> {
         }
         KIND_MIGRATION => Command::Migration(take_step(&mut reader)?),
         KIND_CLEAR_SCOPE => Command::ClearScope(take_remove(&mut reader)?),
+        KIND_SET_MARK | KIND_END_MARK => Command::SetMark(SetMark {
+            device: or_invalid(TYPE_NAME, DeviceId::parse(reader.short_text()?))?,
+            epoch: Epoch(reader.varint()?),
+            mark: (kind == KIND_SET_MARK).then(|| take_mark(&mut reader)).transpose()?,
+        }),
         KIND_LEARN => Command::Learn(take_learn(&mut reader)?),
         KIND_LEARN_OVERRIDING => Command::Learn(Learn { overrides: true, ..take_learn(&mut reader)? }),
         _ => return Err(CodecError::Unknown { type_name: TYPE_NAME, found: u64::from(kind) }),

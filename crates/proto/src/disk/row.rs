@@ -3,7 +3,7 @@
 //! ```text
 //! byte 0     bits 0-2 status, bits 3-4 origin, bits 5-6 registration (0 none, 1 same as device, 2 explicit),
 //!            bit 7 set: a migration follows
-//! byte 1     bits 0-2 evidence source, bit 3 set: labels and scope follow, bits 4-7 format = 0
+//! byte 1     bits 0-2 evidence source, bit 3 set: labels and scope follow, bits 4-7 format: 0, or 1 with a mark
 //! 3 bytes    hub number, ff ff ff = no hub
 //! 6 bytes    revision
 //! 6 bytes    epoch
@@ -19,10 +19,13 @@
 //! byte       bit 0 instructed, bit 1 settled,                            }
 //!            bits 2-3 origin at the source, bit 4 came online,           }
 //!            bit 5 retired                                               }
+//! 3 bytes    the mark's hub number, ff ff ff = unknown      } only in format 1, from feature level 11
+//! 6 bytes    its time, milliseconds since the Unix epoch    }
 //! ```
 //! Integers are little-endian. The most common update, a change of hub, overwrites bytes in place. Each
 //! mapping has exactly one encoding, so equal mappings have equal digests.
 
+use berth_core::doubt::Mark;
 use berth_core::migration::Member;
 use berth_core::{
     Epoch, Evidence, EvidenceSource, HubNo, LabelSetNo, Mapping, MigrationNo, Origin, Registration,
@@ -31,13 +34,14 @@ use berth_core::{
 
 use super::{ByteReader, CodecError, put_short_text};
 
-/// Maximum size of an encoded mapping: all fixed fields, a 128-byte registration ID and a migration.
-pub const MAPPING_BYTES_MAX: usize = 25 + 1 + 128 + 15;
+/// Maximum size of an encoded mapping: all fixed fields, a 128-byte registration ID, a migration and a mark.
+pub const MAPPING_BYTES_MAX: usize = 25 + 1 + 128 + 15 + 9;
 
 const TYPE_NAME: &str = "device row";
 const NO_HUB: u32 = 0x00ff_ffff;
 const U48_MAX: u64 = (1 << 48) - 1;
 const EXTENDED: u8 = 1 << 3;
+const HAS_MARK: u8 = 1 << 4;
 const HAS_MEMBER: u8 = 1 << 7;
 const INSTRUCTED: u8 = 1;
 const SETTLED: u8 = 1 << 1;
@@ -70,7 +74,8 @@ pub fn encode_mapping(mapping: &Mapping, out: &mut Vec<u8>) -> Result<(), CodecE
     }
     let member_flag = if mapping.member.is_some() { HAS_MEMBER } else { 0 };
     out.push(mapping.status as u8 | (mapping.origin as u8) << 3 | registration << 5 | member_flag);
-    out.push(mapping.evidence.source as u8 | if extended { EXTENDED } else { 0 });
+    let format = if mapping.mark.is_some() { HAS_MARK } else { 0 };
+    out.push(mapping.evidence.source as u8 | if extended { EXTENDED } else { 0 } | format);
     out.extend_from_slice(&hub.to_le_bytes()[..3]);
     out.extend_from_slice(&fit48("revision", mapping.revision.0)?);
     out.extend_from_slice(&fit48("epoch", mapping.epoch.0)?);
@@ -91,7 +96,19 @@ pub fn encode_mapping(mapping: &Mapping, out: &mut Vec<u8>) -> Result<(), CodecE
     if let Some(member) = &mapping.member {
         put_member(out, member)?;
     }
+    mapping.mark.map_or(Ok(()), |mark| put_mark(out, mark))
+}
+
+pub(super) fn put_mark(out: &mut Vec<u8>, mark: Mark) -> Result<(), CodecError> {
+    out.extend_from_slice(&mark.hub.map_or(Ok(NO_HUB), fit24)?.to_le_bytes()[..3]);
+    out.extend_from_slice(&fit48("the mark's time", mark.since.0)?);
     Ok(())
+}
+
+#[cold]
+pub(super) fn take_mark(reader: &mut ByteReader<'_>) -> Result<Mark, CodecError> {
+    let hub = reader.u24()?;
+    Ok(Mark { hub: (hub != NO_HUB).then_some(HubNo(hub)), since: Timestamp(reader.u48()?) })
 }
 
 fn put_member(out: &mut Vec<u8>, member: &Member) -> Result<(), CodecError> {
@@ -113,7 +130,7 @@ fn put_member(out: &mut Vec<u8>, member: &Member) -> Result<(), CodecError> {
 pub fn decode_mapping(bytes: &[u8]) -> Result<Mapping, CodecError> {
     let mut reader = ByteReader::new(TYPE_NAME, bytes);
     let [flags, source] = reader.array()?;
-    if source >> 4 != 0 {
+    if source >> 4 > 1 {
         return Err(CodecError::Unknown { type_name: TYPE_NAME, found: u64::from(source >> 4) });
     }
     let hub = reader.u24()?;
@@ -144,6 +161,10 @@ pub fn decode_mapping(bytes: &[u8]) -> Result<Mapping, CodecError> {
         0 => None,
         _ => Some(take_member(&mut reader)?),
     };
+    let mark = match source & HAS_MARK {
+        0 => None,
+        _ => Some(take_mark(&mut reader)?),
+    };
     reader.end()?;
     Ok(Mapping {
         hub: (hub != NO_HUB).then_some(HubNo(hub)),
@@ -159,6 +180,7 @@ pub fn decode_mapping(bytes: &[u8]) -> Result<Mapping, CodecError> {
         registration,
         labels,
         member,
+        mark,
     })
 }
 

@@ -314,7 +314,7 @@ impl Azure {
         Gate::new(self, hub.name.as_str(), (BudgetKey::HubQueries(hub.no), self.node.quotas.query_rate(hub)))
     }
 
-    fn twin_gate<'a>(&'a self, hub: &'a Hub) -> Gate<'a> {
+    pub(crate) fn twin_gate<'a>(&'a self, hub: &'a Hub) -> Gate<'a> {
         Gate::new(self, hub.name.as_str(), (BudgetKey::HubTwins(hub.no), self.node.quotas.twin_rate(hub)))
     }
 

@@ -25,6 +25,8 @@ metrics_struct! {
         remembered: Counter => "reconcile_remembered", "Reports answered from a cached verification";
         answered_for_leader: Counter => "reconcile_answered_for_leader",
             "Reports that a follower answered because the leader's Azure budget was exhausted";
+        doubted_writes: Family<Labels<1>, Counter>
+            => "doubted_writes", "Requests for a write or a message to a mapping in doubt, which the leader passed or held";
         drift: Family<Labels<1>, Gauge> => "reconcile_drift", "Devices with known drift (leader only)";
         unreachable: Gauge => "unreachable_devices",
             "Devices that Azure has not seen at the hub that lookups return (complete only on the leader)";
@@ -69,6 +71,11 @@ impl ReconcileMetrics {
     /// Counts a report that a follower did not forward to the leader.
     pub fn record_unforwarded_report(&self) {
         self.answered_for_leader.inc();
+    }
+
+    /// `outcome` is `passed` or `held`.
+    pub fn record_doubted_write(&self, outcome: &'static str) {
+        self.doubted_writes.get_or_create(&[("outcome", outcome)]).inc();
     }
 
     pub fn record_malformed_rows(&self, count: u64) {

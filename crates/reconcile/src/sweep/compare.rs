@@ -145,7 +145,7 @@ pub fn expected_listings(
     [scope, hub].into_iter().flatten().filter(move |_| is_expected)
 }
 
-/// Returns a suspect if a complete listing lacks the device.
+/// Returns a suspect if a complete listing lacks the device, or its mapping has a mark.
 pub fn compare_unlisted(
     listed: &ListedNames,
     device: &DeviceId,
@@ -157,12 +157,15 @@ pub fn compare_unlisted(
         return (lacks_hub && is_expired_placement(mapping, now_ms))
             .then(|| Suspect::ExpiredPlacement(device.clone()));
     }
-    let (target, _) =
-        expected_listings(device, mapping).filter(|(target, name)| listed.lacks(*target, name)).last()?;
-    Some(match target {
-        SweepTarget::Scope(_) => Suspect::Unlisted(device.clone()),
-        SweepTarget::Hub(_) => Suspect::Mismatch(device.clone(), None),
-    })
+    let lacking =
+        expected_listings(device, mapping).filter(|(target, name)| listed.lacks(*target, name)).last();
+    match lacking {
+        // No row shows that a mark has ended, and lookups would keep its doubt until the next write.
+        _ if mapping.mark.is_some() => Some(Suspect::Mismatch(device.clone(), None)),
+        Some((SweepTarget::Scope(_), _)) => Some(Suspect::Unlisted(device.clone())),
+        Some((SweepTarget::Hub(_), _)) => Some(Suspect::Mismatch(device.clone(), None)),
+        None => None,
+    }
 }
 
 /// Returns true if the allocation hook placed a new device that has not registered in time.

@@ -46,6 +46,11 @@ impl Term {
         }
     }
 
+    /// Returns the time of the registration that [`Self::note_record`] has remembered.
+    pub(crate) fn recorded_at(&self, device: &DeviceId, epoch: Epoch) -> Option<Timestamp> {
+        self.records.lock().get(device, epoch, self.clock.now_ms()).map(|(registered, _)| registered)
+    }
+
     /// Returns the repair that a row of a group justifies by itself.
     pub(crate) fn judge_group_row(
         &self,
@@ -55,8 +60,8 @@ impl Term {
     ) -> Option<Assign> {
         self.judge_row(snapshot, scope, &row.state, |input| {
             // A read that confirms a mapping does not renew its evidence. The device may have left and returned before it.
-            let read = self.records.lock().get(input.device, input.mapping?.epoch, input.now.0);
-            if read.is_some_and(|(registered, _)| row.state.updated() < Some(registered)) {
+            let read = self.recorded_at(input.device, input.mapping?.epoch);
+            if row.state.updated() < read {
                 return None;
             }
             judge_group_row(snapshot.topology(), input, &row.registration)

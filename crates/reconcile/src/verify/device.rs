@@ -265,6 +265,7 @@ impl Verifier {
         if matches!(proof, Proof::Registry | Proof::Full) {
             self.term.absences.forget(device);
         }
+        self.mark_by_record(query, &registration, &verdict, &check.evidence).await?;
         let (finding, ttl_ms) = match verdict {
             Verdict::Write(assign) => return self.repair(query, *assign).await,
             Verdict::Absent(loss) => return self.prove_hub_loss(query, loss, check).await,

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use berth_core::reconcile::{CONFIRMED_TTL_MS, Conclusion, NoHubReason, VerifyTrigger};
-use berth_core::{DeviceId, Epoch, Hub, Status};
+use berth_core::{DeviceId, Epoch, Hub, Mapping, Status};
 use futures_util::future::BoxFuture;
 
 use super::Verifier;
@@ -111,6 +111,17 @@ impl Verifier {
         !self.term.cache.is_followed(device, mapping.epoch) && !self.ids.is_unenrolled(&query)
     }
 
+    /// Repeats the checks that can have set a mark, which lists their drift again.
+    pub async fn recheck_mark(&self, device: &DeviceId, mapping: &Mapping) -> QueryResult<()> {
+        let snapshot = self.term.directory.newest();
+        match mapping.mark.and_then(|mark| snapshot.topology().hub(mark.hub?)) {
+            Some(hub) => self.recheck_stray_identity(device, hub).await.map(drop),
+            None => {
+                self.verify_now(VerifyTrigger::Reconcile, device, mapping.epoch).await.into_result().map(drop)
+            }
+        }
+    }
+
     /// Rechecks a device's secondary drift. If its registration is confirmed, also checks the hubs of its enrollment.
     pub fn recheck_secondary_drift<'a>(
         &'a self,
@@ -120,6 +131,11 @@ impl Verifier {
         Box::pin(async move {
             let reads_enrollment = is_confirmed && self.may_be_enrolled_elsewhere(device);
             let listed = self.term.drifts.of_device(device).into_iter().map(|(aspect, _)| aspect);
+            // After an election, only the mark remembers the other hub.
+            let marked = self.term.mapping(device).ok().flatten().and_then(|mapping| mapping.mark?.hub);
+            let listed = Vec::from_iter(listed);
+            let marked = marked.filter(|_| listed.is_empty()).map(DriftAspect::StrayIdentity);
+            let listed = listed.into_iter().chain(marked);
             for aspect in
                 listed.chain(reads_enrollment.then_some(DriftAspect::EnrolledHub)).collect::<BTreeSet<_>>()
             {

@@ -60,7 +60,7 @@ impl Verifier {
         (device, mapping): (&DeviceId, &Mapping),
         candidate: Candidate<'_>,
         record: &ObservedRegistration,
-        evidence: Evidence,
+        mut evidence: Evidence,
         priority: Priority,
     ) -> QueryResult<Verification> {
         let Candidate { scope, id, is_new } = candidate;
@@ -93,11 +93,23 @@ impl Verifier {
         {
             other.is_connected = self.term.azure.is_connected(hub, device).await;
         }
-        let assign = match self.judge_candidate(snapshot.topology(), case, other, evidence, priority).await? {
-            Verdict::Write(assign) => *assign,
-            Verdict::Drift(drift) => return Ok(self.record_other_scope(device, candidate, Some(drift))),
-            _ => return Ok(self.record_other_scope(device, candidate, None)),
-        };
+        let assign =
+            match self.judge_candidate(snapshot.topology(), case, other, &mut evidence, priority).await? {
+                Verdict::Write(assign) => *assign,
+                Verdict::Drift(drift) => {
+                    let sighting = drift.theirs.hub.as_ref().map(|hub| self.sighting(device, hub, record));
+                    let confirmed = self.confirmed_at(device, mapping, &own);
+                    Box::pin(self.update_mark(
+                        (device, mapping.epoch),
+                        sighting.as_slice(),
+                        confirmed,
+                        &evidence,
+                    ))
+                    .await?;
+                    return Ok(self.record_other_scope(device, candidate, Some(drift)));
+                }
+                _ => return Ok(self.record_other_scope(device, candidate, None)),
+            };
         if !self.term.is_current() {
             return Err(QueryError::superseded());
         }
@@ -131,7 +143,7 @@ impl Verifier {
         topology: &Topology,
         case: JudgeInput<'_>,
         other: OtherScope<'_>,
-        mut evidence: Evidence,
+        evidence: &mut Evidence,
         priority: Priority,
     ) -> QueryResult<Verdict> {
         loop {

@@ -2,12 +2,13 @@
 //! another hub. They update the drift list.
 
 use berth_core::reconcile::{
-    Drift, DriftClass, DriftSide, EnrollmentVerdict, NoHubReason, ObservedRegistration, Verdict,
-    VerifyTrigger, judge_enrollment,
+    Drift, DriftClass, DriftSide, EnrollmentVerdict, Evidence, NoHubReason, ObservedRegistration, Source,
+    Verdict, VerifyTrigger, judge_enrollment,
 };
 use berth_core::{DeviceId, Epoch, Hub, Mapping, Status};
 
 use super::Verifier;
+use super::marks::Sighting;
 use crate::azure::gate::Priority;
 use crate::ids::DeviceQuery;
 use crate::node::directory::directory_side;
@@ -61,6 +62,13 @@ impl Verifier {
         }
         if self.term.mapping(device)?.map(|now| now.epoch) != mapping.map(|verified| verified.epoch) {
             return Err(QueryError::superseded());
+        }
+        if let Some(mapping) = mapping {
+            let mut evidence = Evidence::default();
+            evidence.add_hub(hub.no, Source::Registry, fact);
+            let sighting = Sighting { hub: Some(hub.no), registered: None };
+            let confirmed = self.term.recorded_at(device, mapping.epoch).filter(|_| is_at_mapped_hub);
+            Box::pin(self.update_mark((device, mapping.epoch), &[sighting], confirmed, &evidence)).await?;
         }
         let ours =
             mapping.map(|mapping| directory_side(&self.term.directory.newest(), mapping)).unwrap_or_default();

@@ -12,6 +12,7 @@ use berth_store::machine::Snapshot;
 use super::Verifier;
 use super::absence::membership;
 use super::check::Check;
+use super::marks::Sighting;
 use super::priority::priority_of;
 use crate::azure::gate::Priority;
 use crate::node::directory::directory_side;
@@ -132,6 +133,15 @@ impl Verifier {
         }
         if !self.is_at_epoch(device, mapping.epoch) {
             return Err(QueryError::superseded());
+        }
+        // Two connections locate no device, but the leftover can show its own for five minutes, and no later check may come.
+        if !is_report {
+            let mut evidence = check.evidence.clone();
+            let sightings = Vec::from_iter(
+                evidence.twins().into_keys().map(|no| Sighting { hub: Some(no), registered: None }),
+            );
+            evidence.add_hub(hub.no, Source::Twin, presence);
+            Box::pin(self.update_mark((device, mapping.epoch), &sightings, None, &evidence)).await?;
         }
         let ours = directory_side(&snapshot, mapping);
         let verification = match other_hub {

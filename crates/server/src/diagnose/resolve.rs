@@ -1,11 +1,12 @@
 //! Resolves a device's drift at an operator's request.
 
+mod mark;
 mod unproven;
 
 use berth_consensus::directory::FreshSnapshot;
 use berth_consensus::raft::Role;
 use berth_core::reconcile::{Drift, DriftClass, adopt, adopt_orphan};
-use berth_core::{Command, DeviceId, Outcome, RegistrationId, Scope};
+use berth_core::{Command, DeviceId, Outcome, RegistrationId, Scope, SetMark};
 use berth_edge::audit;
 use berth_proto::convert::{Consistency, parse_enum, status_message, warning_message};
 use berth_proto::error::ApiError;
@@ -33,23 +34,38 @@ impl Api {
             serde_json::json!({ "how": request.how().as_str_name() }),
         );
         let fresh = self.leader_read().await?;
-        match resolution {
+        let marked = find_mapping(&fresh.snapshot, &device)?.filter(|mapping| mapping.mark.is_some());
+        let response = match resolution {
             DriftResolution::Unspecified => {
-                Err(ApiError::invalid("how", "is missing; use ADOPT, ENFORCE or DISMISS"))
+                return Err(ApiError::invalid("how", "is missing; use ADOPT, ENFORCE or DISMISS"));
             }
             DriftResolution::Dismiss => {
                 let existed = match request.validate_only {
                     true => !self.leader()?.term.drifts.of_device(&device).is_empty(),
                     false => self.leader()?.term.drifts.dismiss(&device),
                 };
-                if !existed {
+                if !existed && marked.is_none() {
                     return Err(self.no_drift(&device));
                 }
-                self.resolution_response(&fresh, &device, DriftEnd::Dismissed)
+                self.resolution_response(&fresh, &device, DriftEnd::Dismissed)?
             }
-            DriftResolution::Adopt => self.adopt_drift(&fresh, &write, &device).await,
-            DriftResolution::Enforce => self.enforce_mapping(&fresh, &write, &device).await,
+            DriftResolution::Adopt => match &marked {
+                Some(mapping) => Box::pin(self.adopt_marked(&fresh, &write, &device, mapping)).await?,
+                None => self.adopt_drift(&fresh, &write, &device).await?,
+            },
+            // The device stays at the other hub until it registers again, so the mark stays too.
+            DriftResolution::Enforce => {
+                if let Some(mapping) = &marked {
+                    Box::pin(self.list_marked(&device, mapping)).await?;
+                }
+                return self.enforce_mapping(&fresh, &write, &device).await;
+            }
+        };
+        if let Some(mapping) = marked.filter(|_| resolution == DriftResolution::Dismiss) {
+            let command = Command::SetMark(SetMark { device, epoch: mapping.epoch, mark: None });
+            self.execute(&write, command).await?;
         }
+        Ok(response)
     }
 
     /// Updates the directory to match Azure, if Azure still reports the recorded drift.

@@ -1,10 +1,11 @@
 //! `DeviceService`: reads and writes of device mappings.
 
+use berth_core::doubt::Doubt;
 use berth_core::{Assign, Command, DeviceId, Epoch, EvidenceSource, Origin, Outcome, Remove};
 use berth_edge::call_log;
 use berth_edge::listener::Allowance;
 use berth_proto::convert::{
-    AssignReader, Consistency, PackedIds, mapping_message, precondition_from, warning_message,
+    AssignReader, Consistency, PackedIds, doubt_message, mapping_message, precondition_from, warning_message,
 };
 use berth_proto::error::ApiError;
 use berth_proto::v1::get_request::Device;
@@ -96,10 +97,23 @@ impl Api {
         let (fresh, (name, mapping)) = result.map_err(|error| self.lookup_status(error))?;
         let snapshot = &fresh.snapshot;
         let labels = snapshot.labels(mapping.labels);
-        let mapping = mapping_message(snapshot.topology(), snapshot.migrations(), labels, &name, &mapping);
+        let (topology, doubt) = (snapshot.topology(), snapshot.doubt(&name, &mapping));
+        let unconfirmed_by = snapshot.counted_unreachable_by(&name, &mapping);
+        let copy_hubs = snapshot.migrations().copy_hubs(topology, &mapping, unconfirmed_by);
+        let seen_at = match doubt {
+            Some(Doubt::Marked(mark)) => mark.hub.and_then(|no| topology.hub(no)),
+            _ => None,
+        };
+        let mapping = mapping_message(topology, snapshot.migrations(), labels, &name, &mapping);
         call_log::note_device(&name);
         call_log::note_hub(&mapping.hub);
-        Ok(Response::new(GetResponse { header: Some(self.header(&fresh)), mapping: Some(mapping) }))
+        Ok(Response::new(GetResponse {
+            header: Some(self.header(&fresh)),
+            mapping: Some(mapping),
+            doubt: doubt_message(doubt),
+            copy_hubs: copy_hubs.into_iter().map(|hub| hub.name.to_string()).collect(),
+            seen_at: seen_at.map(|hub| hub.name.to_string()).unwrap_or_default(),
+        }))
     }
 
     pub(super) async fn list(&self, request: Request<ListRequest>) -> Result<Response<ListResponse>, Status> {

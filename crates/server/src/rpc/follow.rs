@@ -17,7 +17,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use self::operation::Operation;
 use super::Api;
-use super::lookup::lookup_result;
+use super::lookup::{lookup_result, parse_kind};
 use super::names::{self, DeviceKey};
 
 /// The handlers of `FollowService`.
@@ -45,11 +45,15 @@ impl Api {
                 "needs a token; send the one that came with `call`",
             ));
         }
+        let mut operation = Operation::new(self.subject(&request.device_id));
+        operation.state(parse_kind(request.kind)?, request.accept_loss);
         let found = match self.replica_hub(request).await? {
             Some(found) => found,
             None => self.current_hub(&request.device_id).await?,
         };
-        let mut operation = Operation::new(self.subject(&request.device_id));
+        if operation.is_guarded() {
+            self.hold_write(&request.device_id, &found).await?;
+        }
         let next = operation.call(found);
         Ok(operation.into_response(next))
     }
@@ -66,6 +70,7 @@ impl Api {
         }
         let subject = self.subject(device);
         let mut operation = Operation::from_token(&request.token, subject)?;
+        operation.state(parse_kind(request.kind)?, request.accept_loss);
         operation.observe(observation, self.directory.now())?;
         let (next, problem) = match self.next_step(device, &mut operation).await {
             Err(ApiError::NoHub { kind, .. }) => {
@@ -73,6 +78,12 @@ impl Api {
             }
             step => step?,
         };
+        // The caller repeats this request after the error, so the operation keeps its history.
+        if let Next::Call(found) = &next
+            && operation.is_guarded()
+        {
+            self.hold_write(device, found).await?;
+        }
         let mut response = operation.into_response(next);
         match &response.next {
             Some(Next::Call(found)) => call_log::note_hub(&found.hub),
@@ -93,7 +104,7 @@ impl Api {
         Ok((operation.after_report(report, self.directory.now()), problem))
     }
 
-    /// Returns the hub in this node's replica, if `first_step` allows that and the device is not in a migration.
+    /// Returns the hub in this node's replica, if `first_step` allows that and the mapping has no move and no doubt.
     async fn replica_hub(&self, request: &FollowRequest) -> Result<Option<LookupResult>, ApiError> {
         let age_max = match Consistency::from_field("first_step", request.first_step.as_ref())? {
             Consistency::Bounded(age) => age,
@@ -107,7 +118,8 @@ impl Api {
             return Ok(None);
         };
         let found = lookup_result(&fresh.snapshot, &key, &request.device_id, &mapping);
-        if fresh.age_bound > age_max || names::negative(Some(&mapping)).is_some() || found.r#move.is_some() {
+        let may_change = found.r#move.is_some() || found.doubt != 0;
+        if fresh.age_bound > age_max || names::negative(Some(&mapping)).is_some() || may_change {
             return Ok(None);
         }
         call_log::note_device(&request.device_id);
@@ -117,7 +129,8 @@ impl Api {
     }
 
     async fn current_hub(&self, device: &str) -> Result<LookupResult, ApiError> {
-        let request = LookupRequest { device: Some(Device::DeviceId(device.to_owned())), consistency: None };
+        let request =
+            LookupRequest { device: Some(Device::DeviceId(device.to_owned())), ..Default::default() };
         let response = self.look_up(request, |_, _| ()).await;
         match response.map_err(|failure| failure.doubt.map_or(failure.error, |doubt| *doubt))?.result {
             Some(lookup_response::Result::Found(found)) => Ok(found),

@@ -1,6 +1,7 @@
 //! `LookupService`. A lookup validates its request, reads a snapshot of the directory and converts the mapping.
 
 mod batch;
+mod hold;
 mod packing;
 mod read_through;
 
@@ -11,8 +12,8 @@ use berth_core::{Mapping, ObjectKind, Rejection, RouteKey};
 use berth_edge::call_log;
 use berth_edge::listener::LookupLimit;
 use berth_proto::convert::{
-    Consistency, NO_READ_THROUGH_KEY, duration_message, mapping_evidence_message, state_message,
-    status_message,
+    Consistency, NO_READ_THROUGH_KEY, doubt_message, duration_message, mapping_evidence_message, parse_enum,
+    state_message, status_message,
 };
 use berth_proto::error::ApiError;
 use berth_proto::v1::lookup_request::Device;
@@ -22,7 +23,7 @@ use berth_proto::v1::report_response::Result as ReportResult;
 use berth_proto::v1::{
     AcceptState, BatchLookupRequest, BatchLookupResponse, LookupRequest, LookupResponse, LookupResult,
     LookupRouteRequest, LookupRouteResponse, LookupStreamRequest, LookupStreamResponse, Negative,
-    NegativeKind, ReportRequest, ReportResponse,
+    NegativeKind, OperationKind, ReportRequest, ReportResponse,
 };
 use berth_store::machine::Snapshot;
 use futures_util::{Stream, StreamExt};
@@ -171,6 +172,7 @@ impl Api {
             }
         };
         let consistency = Consistency::from_message(request.consistency.as_ref())?;
+        let kind = parse_kind(request.kind)?;
         let (mut fresh, mut entry) = self.directory.find(consistency, |snapshot| key.find(snapshot)).await?;
         let is_confirmed = consistency == Consistency::Linearizable;
         let mut doubt = None;
@@ -183,6 +185,9 @@ impl Api {
                 on_found(&fresh.snapshot, mapping);
                 let found = lookup_result(&fresh.snapshot, &key, &entry.name, mapping);
                 call_log::note_hub(&found.hub);
+                if matches!(kind, OperationKind::Message | OperationKind::Write) {
+                    self.hold_write(&entry.name, &found).await?;
+                }
                 UnaryResult::Found(found)
             }
             (negative, mapping) if !is_confirmed => {
@@ -215,6 +220,10 @@ impl Api {
         };
         LookupStreamResponse { tag: message.tag, result: Some(result) }
     }
+}
+
+pub(super) fn parse_kind(kind: i32) -> Result<OperationKind, ApiError> {
+    parse_enum("operation kind", kind).map_err(|problem| ApiError::invalid("kind", problem))
 }
 
 /// Classifies a lookup for the metrics. Returns `None` if the node could not serve it.
@@ -267,6 +276,7 @@ pub(super) fn lookup_result(
         evidence: Some(mapping_evidence_message(mapping)),
         hub_state: hub.map_or(AcceptState::Unspecified, |hub| state_message(hub.state)) as i32,
         r#move: current_move(snapshot, mapping),
+        doubt: doubt_message(snapshot.doubt(device, mapping)),
     }
 }
 

@@ -118,7 +118,7 @@ impl TestListener {
 }
 
 pub fn device(id: &str) -> LookupRequest {
-    LookupRequest { device: Some(Device::DeviceId(id.to_owned())), consistency: None }
+    LookupRequest { device: Some(Device::DeviceId(id.to_owned())), consistency: None, ..Default::default() }
 }
 
 #[tonic::async_trait]

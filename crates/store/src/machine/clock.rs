@@ -40,8 +40,9 @@ fn cap_evidence(working: &mut WorkingSet<'_, MachineMeta>, now: Timestamp) -> Re
     for page in (0..base.page_count(table)).filter_map(|page| base.rows_in_page(table, page)) {
         for (key, value) in page.rows() {
             let mut mapping = disk::decode_mapping(value).map_err(|e| RowDamage::new(table, e))?;
-            if mapping.evidence.at > now {
-                mapping.evidence.at = now;
+            if mapping.evidence.at > now || mapping.mark.is_some_and(|mark| mark.since > now) {
+                mapping.evidence.at = now.min(mapping.evidence.at);
+                mapping.mark.iter_mut().for_each(|mark| mark.since = now.min(mark.since));
                 encoded.clear();
                 disk::encode_mapping(&mapping, &mut encoded).map_err(|e| RowDamage::new(table, e))?;
                 put(working, table, key, &encoded)?;

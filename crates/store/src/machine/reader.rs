@@ -2,6 +2,8 @@
 
 use std::sync::Arc;
 
+use berth_core::doubt::Doubt;
+use berth_core::levels;
 use berth_core::migration::{Chunk, MemberOutcome, Migrations};
 use berth_core::{
     ChunkNo, DeviceId, DeviceIdRef, HubNo, LabelSetNo, Labels, Mapping, MigrationNo, RegistrationId,
@@ -197,6 +199,28 @@ impl Snapshot {
         device: &DeviceId,
     ) -> Result<Option<MemberOutcome>, RowDamage> {
         view::member_outcome(&*self.root, migration, device.as_str().as_bytes())
+    }
+
+    /// Returns why the mapped hub could lose a write to this device.
+    #[inline]
+    pub fn doubt(&self, device: &str, mapping: &Mapping) -> Option<Doubt> {
+        let doubt = Doubt::of(self.topology(), self.migrations(), mapping, |no| self.outcome_of(no, device))?;
+        self.knows_doubt().then_some(doubt)
+    }
+
+    /// See [`Migrations::counting_as_unreachable`].
+    pub fn counted_unreachable_by(&self, device: &str, mapping: &Mapping) -> Option<MigrationNo> {
+        let outcome = |no| self.outcome_of(no, device);
+        Some(self.migrations().counting_as_unreachable(self.topology(), mapping, outcome)?.head.no)
+    }
+
+    /// Returns false until every node can apply a mark and check a held write.
+    pub fn knows_doubt(&self) -> bool {
+        self.cluster().is_some_and(|cluster| cluster.feature_level >= levels::DOUBT)
+    }
+
+    fn outcome_of(&self, migration: MigrationNo, device: &str) -> Option<MemberOutcome> {
+        view::member_outcome(&*self.root, migration, device.as_bytes()).ok()?
     }
 
     pub fn topology(&self) -> &Topology {

@@ -74,6 +74,10 @@ inputs! {
         /// With `local` or `bounded:5s`, a request without a token may take the hub from the node's own replica. Omit it
         /// after a failure.
         first_step: Option<Consistency>,
+        /// What the operation does. The default is a write. The token carries it.
+        kind: Option<Name<v1::OperationKind>>,
+        /// Gives a write or a message the mapped hub even while that is in doubt. The token carries it.
+        accept_loss: Option<bool>,
     }
 
     struct ReportBody {
@@ -100,7 +104,8 @@ pub(super) fn registration(
 async fn lookup(call: Call, query: LookupQuery, _: Empty) -> Result<Json<Lookup>, Problem> {
     let device = registration(&call.id, query.registration_id, query.scope)?
         .map_or_else(|| Device::DeviceId(call.id.clone()), Device::Registration);
-    let request = v1::LookupRequest { device: Some(device), consistency: query.consistency.0 };
+    let request =
+        v1::LookupRequest { device: Some(device), consistency: query.consistency.0, ..Default::default() };
     let (response, routing) = if query.routing {
         let response: v1::LookupWithRoutingResponse =
             call.rpc.call_at(LOOKUP_WITH_ROUTING.path, &[request]).await?;
@@ -136,6 +141,8 @@ async fn follow(call: Call, _: Empty, body: FollowBody) -> Result<Json<Follow>, 
         device_id: call.id.clone(),
         observation: body.observed.map_or(0, |observed| observed.number()),
         first_step: body.first_step.and_then(|level| level.0),
+        kind: body.kind.map_or(0, |kind| kind.number()),
+        accept_loss: body.accept_loss.unwrap_or_default(),
         ..Default::default()
     };
     if let Some(token) = body.token.filter(|token| !token.is_empty()) {

@@ -2,12 +2,13 @@ pub(crate) mod migration;
 mod reply;
 mod row;
 
+use berth_core::doubt::Mark;
 use berth_core::{
     Assign, Capacity, Command, Cost, DeviceId, DiffAction, DiffEntry, Epoch, EvidenceSource, FieldChange,
     Hub, HubName, HubNo, HubPatch, Labels, MigrationNo, ObjectKind, ObjectPatch, ObjectPrecondition,
     ObjectRef, Origin, Outcome, PlaceState, Precondition, Proposal, RegistrationId, Remove, RepairRule,
-    Reply, RequestId, Revision, Route, RouteKey, RoutePatch, Scope, ScopeName, ScopeNo, ScopePatch,
-    SoftLimit, Stamp, StampName, StampNo, StampPatch, Status, Tier, TopologyEdit,
+    Reply, RequestId, Revision, Route, RouteKey, RoutePatch, Scope, ScopeName, ScopeNo, ScopePatch, SetMark,
+    SoftLimit, Stamp, StampName, StampNo, StampPatch, Status, Tier, Timestamp, TopologyEdit,
 };
 use berth_proto::disk::*;
 use berth_tests::strategies::matching;
@@ -15,6 +16,11 @@ use proptest::collection::vec;
 use proptest::option;
 use proptest::prelude::*;
 use proptest::sample::select;
+
+fn mark() -> impl Strategy<Value = Mark> {
+    (option::of(0u32..0xff_ffff), 0u64..1 << 48)
+        .prop_map(|(hub, since)| Mark { hub: hub.map(HubNo), since: Timestamp(since) })
+}
 
 fn device() -> impl Strategy<Value = DeviceId> {
     matching("[a-zA-Z0-9+%_#*?!(),=@$':;.-]{1,128}").prop_map(|text| DeviceId::parse(&text).unwrap())
@@ -207,6 +213,9 @@ fn command() -> impl Strategy<Value = Command> {
             Command::Learn(berth_core::Learn { scope: "0ne00000001".parse().unwrap(), devices, overrides })
         }),
         remove,
+        (device(), any::<u64>(), option::of(mark())).prop_map(|(device, epoch, mark)| Command::SetMark(
+            SetMark { device, epoch: Epoch(epoch), mark }
+        )),
         (device(), precondition())
             .prop_map(|(device, precondition)| Command::ClearScope(Remove { device, precondition })),
         vec(

@@ -45,6 +45,7 @@ fn plain_mapping() -> Mapping {
         registration: Registration::None,
         labels: LabelSetNo::EMPTY,
         member: None,
+        mark: None,
     }
 }
 
@@ -60,6 +61,7 @@ fn full_mapping() -> Mapping {
         registration: Registration::Explicit(RegistrationId::parse("Reg-1").unwrap()),
         labels: LabelSetNo(515),
         member: None,
+        mark: None,
     }
 }
 

@@ -35,8 +35,7 @@ fn device_move() -> v1::Move {
 goldens! {
     lookup_request: v1::LookupRequest {
         consistency: Some(v1::Consistency { level: Some(v1::consistency::Level::Linearizable(v1::Linearizable {})) }),
-        device: Some(v1::lookup_request::Device::DeviceId(text("device-1"))),
-    } => "0a086465766963652d311a020a00";
+        device: Some(v1::lookup_request::Device::DeviceId(text("device-1"))), ..Default::default() } => "0a086465766963652d311a020a00";
     lookup_by_registration: v1::LookupRequest {
         consistency: Some(v1::Consistency {
             level: Some(v1::consistency::Level::Bounded(prost_types::Duration { seconds: 0, nanos: 500_000_000 })),
@@ -44,8 +43,7 @@ goldens! {
         device: Some(v1::lookup_request::Device::Registration(v1::RegistrationRef {
             registration_id: text("reg-1"),
             scope: text("0ne00112233"),
-        })),
-    } => "12140a057265672d31120b306e6530303131323233331a081a061080cab5ee01";
+        })), ..Default::default() } => "12140a057265672d31120b306e6530303131323233331a081a061080cab5ee01";
     lookup_response: v1::LookupResponse {
         header: Some(header()),
         result: Some(v1::lookup_response::Result::Found(v1::LookupResult {
@@ -60,8 +58,7 @@ goldens! {
                 time: Some(prost_types::Timestamp { seconds: 1_700_000_000, nanos: 0 }),
             }),
             hub_state: v1::AcceptState::Draining as i32,
-            r#move: None,
-        })),
+            r#move: None, ..Default::default() })),
     } => "0a320a1d010000000000000000000000000000000100000002000000000000012c1204080110051a066e6f64652d\
         31200228ac02123e0a086465766963652d3112176875622d312e617a7572652d646576696365732e6e65741a0577\
         65752d312003280730083a0a080512060880e2cfaa064003";
@@ -95,8 +92,7 @@ goldens! {
             }),
         }],
         moves: Vec::new(),
-        move_numbers: Vec::new(),
-    } => "0a320a1d010000000000000000000000000000000100000002000000000000012c1204080110051a066e6f64652d\
+        move_numbers: Vec::new(), ..Default::default() } => "0a320a1d010000000000000000000000000000000100000002000000000000012c1204080110051a066e6f64652d\
         31200228ac0212100a09682e6578616d706c6512017318011a0301000122040500ac022a040500ad02320c080112\
         080801120208051801";
     lookup_result_with_move: v1::LookupResult {

@@ -367,6 +367,7 @@ fn plan_with(model: &Model, waves: Vec<WaveSize>, devices: u64, ramp: Ramp, quot
         registration: Registration::SameAsDevice,
         labels: LabelSetNo::EMPTY,
         member: None,
+        mark: None,
     };
     let mut planner = Planner::new(model, spec).unwrap().with_quotas(quotas);
     for no in 0..devices {

@@ -75,6 +75,7 @@ fn cut(batch: &v1::BatchLookupResponse, rows: Range<usize>) -> Option<v1::BatchL
     if moves.is_empty() {
         move_numbers.clear();
     }
+    let doubts = batch.doubts.get(rows.clone()).filter(|doubts| doubts.iter().any(|doubt| *doubt != 0));
     let negatives = batch.negatives.iter().filter(|row| rows.contains(&(row.index as usize)));
     let negatives = negatives.map(|row| v1::BatchNegative { index: row.index - rows.start as u32, ..*row });
     Some(v1::BatchLookupResponse {
@@ -86,6 +87,7 @@ fn cut(batch: &v1::BatchLookupResponse, rows: Range<usize>) -> Option<v1::BatchL
         negatives: negatives.collect(),
         moves,
         move_numbers,
+        doubts: doubts.unwrap_or_default().to_vec(),
     })
 }
 

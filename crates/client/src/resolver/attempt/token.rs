@@ -39,6 +39,10 @@ struct Token {
     awaited_since: Option<u64>,
     #[prost(uint64, tag = "12")]
     call_started: u64,
+    #[prost(enumeration = "v1::OperationKind", tag = "13")]
+    kind: i32,
+    #[prost(bool, tag = "14")]
+    accept_loss: bool,
 }
 
 impl Attempt {
@@ -56,8 +60,11 @@ impl Attempt {
                 epoch: at.epoch,
                 revision: at.revision,
                 r#move: at.moving.as_ref().map(v1::Move::from),
+                doubt: at.doubt.unwrap_or_default().into(),
                 ..Default::default()
             },
+            kind: self.kind.into(),
+            accept_loss: self.accept_loss,
             source: at.source as u32,
             age_ms: at.age.as_millis().try_into().ok(),
             previous_hub: self.previous_hub.clone(),
@@ -82,6 +89,8 @@ impl Attempt {
         let (device_id, source) = (token.at.device_id.clone(), *SOURCES.get(token.source as usize)?);
         let age = token.age_ms.map_or(Duration::MAX, Duration::from_millis);
         Some(Self {
+            kind: token.kind(),
+            accept_loss: token.accept_loss,
             at: decode_found(&device_id, token.at, source, age),
             previous_hub: token.previous_hub,
             has_tried_previous_hub: token.has_tried_previous_hub,
@@ -125,6 +134,7 @@ mod tests {
                 epoch: 3,
                 revision: 4,
                 moving: Some(moving.clone()),
+                doubt: Some(v1::Doubt::Returning),
                 source,
                 age,
             };
@@ -132,6 +142,8 @@ mod tests {
             let sent = Attempt {
                 previous_hub: Some("hub-a".into()),
                 has_tried_previous_hub: true,
+                kind: v1::OperationKind::Message,
+                accept_loss: true,
                 runs: 5,
                 backoffs: 2,
                 retried_immediately: true,

@@ -17,6 +17,7 @@ fn mapping() -> Mapping {
         scope: None,
         registration: Registration::None,
         member: None,
+        mark: None,
     }
 }
 

@@ -68,6 +68,7 @@ impl ComparisonBed {
             registration: Registration::SameAsDevice,
             labels: LabelSetNo::EMPTY,
             member: None,
+            mark: None,
         }
     }
 

@@ -8,8 +8,8 @@ use berth_proto::follow::{self, CALLS_MAX, DEFAULT_DELAY, Decision, Failure};
 use berth_proto::v1::follow_response::Next;
 use berth_proto::v1::report_response::Result as ReportResult;
 use berth_proto::v1::{
-    FollowResponse, FollowStop, HubObservation, LookupResult, Move, NegativeKind, ReportRequest,
-    ReportResponse,
+    FollowResponse, FollowStop, HubObservation, LookupResult, Move, NegativeKind, OperationKind,
+    ReportRequest, ReportResponse,
 };
 use prost::Message;
 use xxhash_rust::xxh3::xxh3_64;
@@ -52,6 +52,10 @@ pub(super) struct Operation {
     last_failure: u64,
     #[prost(uint64, optional, tag = "12")]
     offline_since: Option<u64>,
+    #[prost(enumeration = "OperationKind", tag = "13")]
+    kind: i32,
+    #[prost(bool, tag = "14")]
+    accept_loss: bool,
 }
 
 impl Operation {
@@ -83,6 +87,18 @@ impl Operation {
         }
         response.next = Some(next);
         response
+    }
+
+    /// Records what a request says about the operation. What it omits stays as the token has it.
+    pub(super) fn state(&mut self, kind: OperationKind, accept_loss: bool) {
+        if kind != OperationKind::Unspecified {
+            self.set_kind(kind);
+        }
+        self.accept_loss |= accept_loss;
+    }
+
+    pub(super) fn is_guarded(&self) -> bool {
+        follow::is_guarded(self.kind(), self.accept_loss)
     }
 
     pub(super) fn has_waited(&self) -> bool {

@@ -4,7 +4,7 @@ use berth_consensus::directory::{FreshSnapshot, data_loss};
 use berth_consensus::metrics::LookupOutcome;
 use berth_core::{DeviceIdRef, HubNo, Mapping};
 use berth_edge::call_log;
-use berth_proto::convert::{Consistency, PackedIds, state_message};
+use berth_proto::convert::{Consistency, PackedIds, doubt_message, state_message};
 use berth_proto::error::ApiError;
 use berth_proto::v1::{
     AcceptState, BatchHub, BatchLookupRequest, BatchLookupResponse, BatchNegative, Negative,
@@ -34,7 +34,7 @@ impl Api {
         let mut batch =
             BatchBuilder::new(&fresh.snapshot, consistency == Consistency::Linearizable, ids.len());
         for chunk in ids.chunks(YIELD_EVERY) {
-            let read = fresh.snapshot.devices(chunk.iter().copied(), |mapping| batch.push(mapping));
+            let read = fresh.snapshot.devices(chunk.iter().copied(), |mapping| batch.push(&ids, mapping));
             read.map_err(|damage| data_loss(&damage))?;
             if chunk.len() == YIELD_EVERY {
                 tokio::task::yield_now().await;
@@ -117,7 +117,8 @@ impl<'a> BatchBuilder<'a> {
         Self { snapshot, confirmed, response, hub_numbers, moves }
     }
 
-    fn push(&mut self, mapping: Option<&Mapping>) {
+    /// Adds the next one of `ids`.
+    fn push(&mut self, ids: &[DeviceIdRef<'_>], mapping: Option<&Mapping>) {
         let negative = names::negative(mapping);
         let hub = mapping.filter(|_| negative.is_none()).and_then(|mapping| mapping.hub);
         if negative.is_some() {
@@ -126,6 +127,13 @@ impl<'a> BatchBuilder<'a> {
             self.response.negatives.push(BatchNegative { index, negative: Some(negative) });
         }
         self.moves.push(&mut self.response, self.snapshot, mapping.filter(|_| hub.is_some()));
+        let index = self.response.epochs.len();
+        if let Some((id, mapping)) = ids.get(index).zip(mapping.filter(|_| hub.is_some()))
+            && let doubt @ Some(_) = self.snapshot.doubt(id.as_str(), mapping)
+        {
+            self.response.doubts.resize(ids.len(), 0);
+            self.response.doubts[index] = doubt_message(doubt);
+        }
         let (epoch, revision) = mapping.map_or((0, 0), |mapping| (mapping.epoch.0, mapping.revision.0));
         let number =
             hub.map_or(0, |hub| self.hub_numbers.get(&hub).copied().unwrap_or_else(|| self.add_hub(hub)));

@@ -94,7 +94,7 @@ fn is_doubt(error: &ApiError, mapping: &Mapping) -> bool {
 }
 
 /// Any node serves a lookup, so its caller need not find the new leader.
-fn without_redirect(error: ApiError) -> ApiError {
+pub(super) fn without_redirect(error: ApiError) -> ApiError {
     match error {
         ApiError::NotLeader { .. } => ApiError::NoQuorum { cause: "the leadership changed".to_owned() },
         error => error,

@@ -179,7 +179,7 @@ async fn waiters_over_limit_are_rejected_with_retry_delay() {
     // A read-through is rejected, both locally and on the forwarding path.
     let address = format!("http://{}", bed.node.addresses().client);
     let device = Some(v1::lookup_request::Device::DeviceId("new-1".to_owned()));
-    let request = v1::LookupRequest { device, consistency: None };
+    let request = v1::LookupRequest { device, consistency: None, ..Default::default() };
     let mut lookups = LookupServiceClient::connect(address).await.unwrap();
     let status = lookups.lookup(request).await.unwrap_err();
     assert_eq!(status.code(), Code::ResourceExhausted, "{status:?}");

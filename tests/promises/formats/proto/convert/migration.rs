@@ -303,6 +303,7 @@ fn mapping(hub: HubNo, is_instructed: bool) -> Mapping {
         registration: Registration::None,
         labels: LabelSetNo::EMPTY,
         member: Some(member),
+        mark: None,
     }
 }
 

@@ -9,7 +9,7 @@ use proptest::option;
 use proptest::prelude::*;
 use proptest::sample::select;
 
-use super::{registration, status};
+use super::{mark, registration, status};
 
 fn mapping() -> impl Strategy<Value = Mapping> {
     let registration = prop_oneof![
@@ -20,13 +20,14 @@ fn mapping() -> impl Strategy<Value = Mapping> {
     let numbers = (option::of(0u32..0xff_ffff), 0u64..1 << 48, 0u64..1 << 48, any::<u32>());
     let kinds = (status(), select(Origin::ALL), select(EvidenceSource::ALL));
     let sets = (any::<u16>(), option::of(0..u16::MAX));
-    (numbers, kinds, registration, sets, option::of(member())).prop_map(
+    (numbers, kinds, registration, sets, option::of(member()), option::of(mark())).prop_map(
         |(
             (hub, epoch, revision, seconds),
             (status, origin, source),
             registration,
             (labels, scope),
             member,
+            mark,
         )| Mapping {
             hub: hub.map(HubNo),
             status,
@@ -38,6 +39,7 @@ fn mapping() -> impl Strategy<Value = Mapping> {
             registration,
             labels: LabelSetNo(labels),
             member,
+            mark,
         },
     )
 }
@@ -115,6 +117,7 @@ fn out_of_range_numbers_are_rejected() {
         registration: Registration::None,
         labels: LabelSetNo::EMPTY,
         member: None,
+        mark: None,
     };
     let encode_error = |mapping: &Mapping| encode_mapping(mapping, &mut Vec::new()).unwrap_err().to_string();
     assert!(encode_error(&mapping).contains("16777215"));

@@ -19,6 +19,7 @@ fn found(device: &str, hub: u64, epoch: u64) -> Resolved {
         epoch,
         revision: epoch,
         moving: None,
+        doubt: None,
         source: Source::Linearizable,
         age: Duration::ZERO,
     }

@@ -15,6 +15,7 @@ fn at(hub: u32) -> Mapping {
         registration: Registration::SameAsDevice,
         labels: LabelSetNo::EMPTY,
         member: None,
+        mark: None,
     }
 }
 

@@ -1,0 +1,152 @@
+//! Decides whether a device's mapped hub could lose a twin write or a message.
+//!
+//! A hub accepts both at any identity, also at a copy that the device does not use. A mapping is therefore *in doubt* while
+//! its migration counts the device as unreachable, or while it has a [`Mark`]. Only the mark is stored.
+
+use crate::migration::{MemberOutcome, Migration, Migrations, Phase};
+use crate::reconcile::HubFact;
+use crate::{EvidenceSource, HubNo, Mapping, MigrationNo, Status, Timestamp, Topology};
+
+/// A hub can show a connection for this long after it has ended (IoT Hub, "Monitor device connection status").
+pub const CONNECTION_LAG_MS: u64 = 5 * 60_000;
+
+/// Records that a device has registered or connected at another hub, while its mapped hub keeps an identity.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub struct Mark {
+    /// `None` if the topology lacks that hub.
+    pub hub: Option<HubNo>,
+    /// The time of the registration or the last activity there.
+    pub since: Timestamp,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub enum Doubt {
+    /// The migration has switched lookups, and Azure has not confirmed the device.
+    Switched {
+        migration: MigrationNo,
+        since: Timestamp,
+    },
+    /// The migration is rolling back. The device may be at `target`, or may still leave for it.
+    Returning {
+        migration: MigrationNo,
+        since: Timestamp,
+        target: HubNo,
+    },
+    Marked(Mark),
+}
+
+impl Doubt {
+    /// Returns the doubt about a mapping. `outcome` reads how the device has left a migration.
+    #[inline]
+    pub fn of(
+        topology: &Topology,
+        migrations: &Migrations,
+        mapping: &Mapping,
+        outcome: impl Fn(MigrationNo) -> Option<MemberOutcome>,
+    ) -> Option<Self> {
+        // An offline hub is lost or is a standby, so no device works there.
+        let is_online = |mark: &Mark| {
+            mark.hub.is_none_or(|no| topology.hub(no).is_some_and(|hub| !topology.is_offline(hub)))
+        };
+        let switch = migrations.counting_as_unreachable(topology, mapping, outcome);
+        let doubt = switch.and_then(|migration| migration.doubt(mapping));
+        doubt.or_else(|| mapping.mark.filter(is_online).map(Self::Marked))
+    }
+
+    pub fn since(self) -> Timestamp {
+        match self {
+            Self::Switched { since, .. }
+            | Self::Returning { since, .. }
+            | Self::Marked(Mark { since, .. }) => since,
+        }
+    }
+}
+
+impl Migrations {
+    /// Returns the migration that counts this member or straggler as unreachable.
+    #[inline]
+    pub fn counting_as_unreachable(
+        &self,
+        topology: &Topology,
+        mapping: &Mapping,
+        outcome: impl Fn(MigrationNo) -> Option<MemberOutcome>,
+    ) -> Option<&Migration> {
+        // A switch leaves the evidence of an operator, so most lookups read no migration.
+        if mapping.member.is_none() && mapping.evidence.source != EvidenceSource::Operator {
+            return None;
+        }
+        // Nothing confirms a device without DPS, so its writes would be held for ever.
+        mapping.scope.and_then(|no| topology.scope(no)).filter(|scope| scope.has_dps())?;
+        if self.is_unreachable(mapping) {
+            return self.get(mapping.member?.migration);
+        }
+        let switched_at =
+            (mapping.evidence.source == EvidenceSource::Operator).then_some(mapping.evidence.at)?;
+        self.with_stragglers_from(switched_at).find(|migration| {
+            outcome(migration.head.no).is_some_and(|outcome| migration.is_unreachable_outcome(outcome))
+        })
+    }
+}
+
+impl Migration {
+    /// Returns the doubt about a device that this migration counts as unreachable.
+    fn doubt(&self, mapping: &Mapping) -> Option<Doubt> {
+        let migration = self.head.no;
+        let member = mapping.member.filter(|member| member.migration == migration);
+        match (self.head.phase, member) {
+            // The operator has given up the source. A standby can then queue writes for the devices that still sleep.
+            (Phase::Completing | Phase::Completed, _) if self.spec.is_source_lost => None,
+            (Phase::RollingBack, Some(member)) => {
+                let since = self.rollback_start().unwrap_or(mapping.evidence.at);
+                Some(Doubt::Returning { migration, since, target: member.target })
+            }
+            _ => Some(Doubt::Switched { migration, since: mapping.evidence.at }),
+        }
+    }
+}
+
+impl HubFact {
+    /// Returns true if the device has used this identity after `since`. A connection may be older, unless it has outlasted
+    /// [`CONNECTION_LAG_MS`].
+    pub fn is_active_since(self, since: Timestamp, now: Timestamp) -> bool {
+        let Self::Has(identity) = self else { return false };
+        identity.last_active > Some(since)
+            || (self.is_connected() && now.0 >= since.0.saturating_add(CONNECTION_LAG_MS))
+    }
+}
+
+impl Mark {
+    /// Returns the mark that another hub justifies. `registered` is the time of a record that names that hub.
+    pub fn for_sighting(
+        mapping: &Mapping,
+        hub: Option<HubNo>,
+        fact: HubFact,
+        registered: Option<Timestamp>,
+        now: Timestamp,
+    ) -> Option<Self> {
+        let last_active = match fact {
+            HubFact::Has(identity) => identity.last_active.or(fact.is_connected().then_some(now)),
+            _ => None,
+        };
+        let since = registered.max(last_active)?.min(now);
+        // A move or an operator has chosen the mapped hub after the device was at the other one, which keeps a leftover.
+        // An import can be of any age.
+        let chosen_at = mapping.evidence.at;
+        let is_news = mapping.evidence.source == EvidenceSource::Import
+            || since.seconds() > chosen_at.seconds()
+            || (mapping.evidence.source.is_observer() && since > chosen_at)
+            || (fact.is_connected() && now.0 >= chosen_at.0.saturating_add(CONNECTION_LAG_MS));
+        (mapping.status == Status::Assigned && is_news && !admits_no_device(fact))
+            .then_some(Self { hub, since })
+    }
+
+    /// Returns true if the mapped hub shows that it loses no write: the device is back, or the hub would refuse the write.
+    pub fn is_ended_by_mapped_hub(self, fact: HubFact, now: Timestamp) -> bool {
+        fact == HubFact::Lacks || fact.is_active_since(self.since, now)
+    }
+}
+
+/// Returns true if no device can use this identity, as after a test was cleaned up.
+pub fn admits_no_device(fact: HubFact) -> bool {
+    fact.is_answer() && fact.status() != Some(Status::Assigned)
+}

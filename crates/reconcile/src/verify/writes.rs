@@ -1,0 +1,222 @@
+//! Decides whether a twin write or a message may go to a mapping that is in doubt.
+//!
+//! The twin at the mapped hub decides, and then DPS. Both reads use only the budget that moves and reports leave over.
+//! A pass settles no member.
+
+use std::time::Duration;
+
+use berth_core::doubt::Doubt;
+use berth_core::reconcile::{DRIFT_TTL_MS, Evidence, HubFact, Source, VerifyTrigger};
+use berth_core::{DeviceId, Epoch, Hub, HubNo, Mapping, Timestamp};
+use berth_io::shell;
+use berth_proto::convert::migration_name;
+use berth_proto::error::ApiError;
+use berth_proto::follow::{DEFAULT_DELAY, DELAY_MIN, scale_delay};
+use berth_store::machine::Snapshot;
+use futures_util::future::BoxFuture;
+
+use super::Verifier;
+use super::device::VERIFY_WAIT_MAX;
+use super::singleflight::{FlightKind, FlightRole};
+use crate::azure::gate::Priority;
+use crate::node::budget::{ReportRank, millis};
+use crate::outcome::{Finding, overloaded_error};
+use crate::term::held_writes::WriteCheck;
+
+/// A DPS that hangs delays a refusal by this time.
+const DPS_WAIT_MAX: Duration = Duration::from_secs(1);
+const RETRY_AFTER_MAX: Duration = Duration::from_secs(60);
+
+impl Verifier {
+    /// Fails with [`ApiError::Unverified`] unless the hub of the mapping at `epoch` can take a write.
+    pub fn admit_write<'a>(
+        &'a self,
+        device: &'a DeviceId,
+        epoch: Epoch,
+    ) -> BoxFuture<'a, Result<(), ApiError>> {
+        Box::pin(async move {
+            let Some((mapping, doubt)) = self.doubted(device, epoch)? else { return Ok(()) };
+            let now_ms = self.term.clock.now_ms();
+            let mut check = self.term.held_writes.lock().last(device, epoch, doubt, now_ms);
+            // In a rollback, the device can leave at any moment, so no pass is remembered.
+            check.passes &= !matches!(doubt, Doubt::Returning { .. });
+            if !check.passes && now_ms >= check.until_ms {
+                check = self.share_write_check(device, &mapping, check).await?;
+            }
+            // The check may have ended a mark or moved the mapping, and a rollback may have begun meanwhile.
+            let newest = self.doubted(device, epoch)?.map(|(_, doubt)| doubt);
+            let Some(doubt) = newest.filter(|newest| !check.passes || *newest != doubt) else {
+                self.term.metrics.record_doubted_write("passed");
+                return Ok(());
+            };
+            self.term.metrics.record_doubted_write("held");
+            let age = Duration::from_millis(now_ms.saturating_sub(doubt.since().0));
+            let retry_after =
+                if check.is_postponed { DEFAULT_DELAY } else { scale_delay(DEFAULT_DELAY, age) };
+            Err(ApiError::Unverified {
+                device: device.to_string(),
+                problem: describe(&self.term.directory.newest(), device, &mapping, doubt),
+                retry_after: retry_after.min(RETRY_AFTER_MAX),
+            })
+        })
+    }
+
+    /// Returns `None` if the mapping is not in doubt. Fails if it is no longer at `epoch`.
+    fn doubted(&self, device: &DeviceId, epoch: Epoch) -> Result<Option<(Mapping, Doubt)>, ApiError> {
+        let snapshot = self.term.directory.newest();
+        let Some(mapping) = snapshot.device(device).ok().flatten().filter(|mapping| mapping.epoch == epoch)
+        else {
+            let problem = "its mapping has just changed".to_owned();
+            return Err(ApiError::Unverified { device: device.to_string(), problem, retry_after: DELAY_MIN });
+        };
+        Ok(snapshot.doubt(device.as_str(), &mapping).map(|doubt| (mapping, doubt)))
+    }
+
+    /// These flights have a table of their own, so that a rollout cannot crowd out reports or a migration's polls.
+    async fn share_write_check(
+        &self,
+        device: &DeviceId,
+        mapping: &Mapping,
+        last: WriteCheck,
+    ) -> Result<WriteCheck, ApiError> {
+        let _permit = self.term.waiting.try_acquire().map_err(|_| overloaded_error())?;
+        let postponed = WriteCheck { is_postponed: true, ..last };
+        let mut receiver =
+            match self.write_flights.join((device.clone(), mapping.epoch, last.doubt), FlightKind::Call) {
+                FlightRole::Full => return Ok(postponed),
+                FlightRole::Joined(receiver) => receiver,
+                FlightRole::Started(owner, receiver) => {
+                    let (verifier, device, mapping) = (self.clone(), device.clone(), mapping.clone());
+                    let run = async move {
+                        let check = verifier.check_write(&device, &mapping, last).await;
+                        let term = &verifier.term;
+                        term.held_writes.lock().put(&device, mapping.epoch, check, term.clock.now_ms());
+                        owner.publish(check);
+                    };
+                    self.term.spawn_eagerly("write-check", berth_edge::audit::side_effect(run));
+                    receiver
+                }
+            };
+        let result = self.term.clock.timeout(VERIFY_WAIT_MAX, receiver.wait_for(Option::is_some)).await;
+        Ok(result.ok().and_then(|check| *check.ok()?).unwrap_or(postponed))
+    }
+
+    async fn check_write(&self, device: &DeviceId, mapping: &Mapping, last: WriteCheck) -> WriteCheck {
+        let snapshot = self.term.directory.newest();
+        let hub = mapping.hub.and_then(|no| snapshot.topology().hub(no));
+        let is_postponed = !hub.is_some_and(|hub| self.has_twin_budget(hub));
+        let mut check = WriteCheck { is_postponed, ..last };
+        if !is_postponed && hub.is_some_and(|hub| self.may_read_twin(hub, last)) {
+            let fact = self.read_for_doubt(mapping.hub, device).await;
+            check.passes = self.shows_device(device, mapping, last.doubt, fact).await;
+            check.has_twin = fact.is_answer().then_some(fact != HubFact::Lacks).or(last.has_twin);
+        }
+        // DPS has probably just created this identity. A hub can show its first activity five minutes late, or never.
+        let has_appeared = (last.has_twin, check.has_twin) == (Some(false), Some(true));
+        let now_ms = self.term.clock.now_ms();
+        if !check.passes
+            && (has_appeared || now_ms >= last.next_dps_ms)
+            && let Some(finding) = self.poll_for_write(device, mapping.epoch).await
+        {
+            check.next_dps_ms = now_ms + DRIFT_TTL_MS;
+            // In a rollback the device can still leave, and a marked device's record has always named the mapped hub.
+            check.passes = finding == Finding::Confirmed && matches!(last.doubt, Doubt::Switched { .. });
+        }
+        if check.passes {
+            check.until_ms = 0;
+        } else if !is_postponed {
+            check.until_ms = now_ms + millis(check.delays.next_delay());
+        }
+        check
+    }
+
+    fn has_twin_budget(&self, hub: &Hub) -> bool {
+        !self.term.azure.has_credential(hub) || self.term.azure.twin_gate(hub).has_leftover(1)
+    }
+
+    /// The first read stands for the write itself, which would have used a daily message too. Repeats share an allowance.
+    fn may_read_twin(&self, hub: &Hub, last: WriteCheck) -> bool {
+        let daily_messages = self.term.quotas.0.daily_messages(hub);
+        last.until_ms == 0
+            || self.term.held_writes.lock().charge_repeat(hub.no, daily_messages, self.term.clock.now_ms())
+    }
+
+    /// Returns true if `fact`, which is from the mapped hub, lets a write pass.
+    async fn shows_device(&self, device: &DeviceId, mapping: &Mapping, doubt: Doubt, fact: HubFact) -> bool {
+        let now = Timestamp(self.term.clock.now_ms());
+        match doubt {
+            Doubt::Switched { since, .. } => fact.is_active_since(since, now),
+            // A connected device gets the write at once. If it then leaves, it takes the value along.
+            Doubt::Returning { target, .. } => {
+                mapping.hub != Some(target)
+                    && fact.is_connected()
+                    && self.is_absent_from(target, device).await
+            }
+            // The write passes because the mark ends.
+            Doubt::Marked(_) => {
+                let mut evidence = Evidence::default();
+                mapping.hub.into_iter().for_each(|hub| evidence.add_hub(hub, Source::Twin, fact));
+                drop(self.update_mark((device, mapping.epoch), &[], None, &evidence).await);
+                false
+            }
+        }
+    }
+
+    /// The target may be the reason for the rollback. If it is down, no device works there.
+    async fn is_absent_from(&self, target: HubNo, device: &DeviceId) -> bool {
+        let snapshot = self.term.directory.newest();
+        let Some(hub) = snapshot.topology().hub(target) else { return true };
+        snapshot.topology().is_offline(hub)
+            || self.health.is_down(hub)
+            || (self.has_twin_budget(hub)
+                && self.read_for_doubt(Some(target), device).await == HubFact::Lacks)
+    }
+
+    /// Reads the device's record, as a migration's poll does. Returns `None` without a scope or leftover budget.
+    async fn poll_for_write(&self, device: &DeviceId, epoch: Epoch) -> Option<Finding> {
+        let query = self.ids.device_query(VerifyTrigger::Poll, device, epoch).ok()?;
+        self.term.azure.check_registration_budget(&query.scope, Priority::Report(ReportRank::Last)).ok()?;
+        Some(self.verify_for(VerifyTrigger::Poll, device, epoch, DPS_WAIT_MAX).await.finding)
+    }
+}
+
+/// Names the cause and the ways out. An error's metadata keeps 300 bytes, so the device ID comes last.
+fn describe(snapshot: &Snapshot, device: &DeviceId, mapping: &Mapping, doubt: Doubt) -> String {
+    let name = |hub: Option<HubNo>| {
+        let hub = hub.and_then(|no| snapshot.topology().hub(no));
+        hub.map_or("an unknown hub".to_owned(), |hub| format!("`{}`", hub.name))
+    };
+    let (cause, advice) = match doubt {
+        Doubt::Switched { migration, .. } => {
+            let advice = match snapshot.migrations().get(migration) {
+                Some(ended) if ended.head.phase.is_terminal() => ", or forget the migration",
+                Some(open) if open.spec.is_source_lost => ", or complete the evacuation",
+                _ => ", or roll back",
+            };
+            let cause = format!(
+                "{} has switched lookups, and the device has not been seen there",
+                migration_name(migration)
+            );
+            (cause, format!("wait until it registers{advice}"))
+        }
+        Doubt::Returning { migration, target, .. } => (
+            format!(
+                "{} is rolling back, and the device may use {}",
+                migration_name(migration),
+                name(Some(target))
+            ),
+            "wait until Azure confirms its hub".to_owned(),
+        ),
+        Doubt::Marked(mark) => (
+            format!("the device was last seen at {}", name(mark.hub)),
+            format!(
+                "--adopt or --dismiss that with `berth reconcile resolve {}`",
+                shell::operand(device.as_str())
+            ),
+        ),
+    };
+    format!(
+        "{} could lose the write: {cause}; accept_loss sends it anyway; otherwise {advice}",
+        name(mapping.hub)
+    )
+}

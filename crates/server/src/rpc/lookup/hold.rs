@@ -1,0 +1,37 @@
+//! Holds a twin write or a message whose mapping is in doubt. The leader decides.
+
+use berth_core::Epoch;
+use berth_proto::error::ApiError;
+use berth_proto::internal as peer;
+use berth_proto::v1::LookupResult;
+
+use super::read_through::without_redirect;
+use crate::rpc::{Api, parse_device_id};
+
+impl Api {
+    /// Fails with `DEVICE_UNVERIFIED` if the hub in `found` could lose a write.
+    pub(in crate::rpc) async fn hold_write(
+        &self,
+        device: &str,
+        found: &LookupResult,
+    ) -> Result<(), ApiError> {
+        if found.doubt == 0 {
+            return Ok(());
+        }
+        // Boxing this rare path keeps the future of every other lookup small.
+        Box::pin(async {
+            if self.reconciler.leader().is_some() {
+                let device = parse_device_id(device)?;
+                return self
+                    .reconciler
+                    .admit_write(&device, Epoch(found.epoch))
+                    .await
+                    .map_err(without_redirect);
+            }
+            let mapping = peer::Verify { device_id: device.to_owned(), epoch: found.epoch };
+            let call = Some(peer::forward_request::Call::AdmitWrite(mapping));
+            self.reconciler.forward(peer::ForwardRequest { call }).await.map(drop)
+        })
+        .await
+    }
+}
