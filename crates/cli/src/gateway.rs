@@ -49,6 +49,9 @@ pub(crate) struct GatewayArgs {
     /// Allow non-loopback addresses for plain HTTP and AMQP, including metrics and probes
     #[arg(long)]
     insecure: bool,
+    /// Send twin writes and messages even to a hub that could lose them, instead of holding them
+    #[arg(long)]
+    accept_loss: bool,
     #[command(flatten)]
     region: crate::agent::RegionArgs,
     #[command(flatten)]
@@ -93,6 +96,9 @@ impl GatewayArgs {
         }
         if self.region.prefer_endpoints {
             settings.prefer_endpoints = Some(true);
+        }
+        if self.accept_loss {
+            settings.accept_loss = Some(true);
         }
         if self.insecure {
             settings.insecure = Some(true);

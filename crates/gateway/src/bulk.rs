@@ -280,7 +280,7 @@ impl BulkCall<'_> {
         let call = Call {
             deadline: remaining,
             repeatable: true,
-            accept_loss: !item.writes_only_twin(),
+            accept_loss: self.proxy.accept_loss || !item.writes_only_twin(),
             ..Call::default()
         };
         let mut drift = None;

@@ -223,7 +223,7 @@ impl Proxy {
             _ if operation.is_read() => OperationKind::Read,
             _ => OperationKind::Write,
         };
-        let accept_loss = kind == OperationKind::Write && !operation.writes_twin();
+        let accept_loss = self.accept_loss || (kind == OperationKind::Write && !operation.writes_twin());
         Call { deadline, kind, accept_loss, ..Call::default() }
     }
 

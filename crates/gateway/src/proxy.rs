@@ -38,6 +38,8 @@ pub(crate) struct Proxy {
     pub(crate) write_resolver: Resolver,
     /// Always linearizable.
     pub(crate) strict_resolver: Resolver,
+    /// Turns off the hold on twin writes and messages. They still take no fallback.
+    pub(crate) accept_loss: bool,
     pub(crate) hubs: HubClients,
     pub(crate) placement: Option<PlacementConfig>,
     pub(crate) creations: Creations,

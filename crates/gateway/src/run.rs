@@ -158,6 +158,7 @@ impl Gateway {
             resolver: resolver.with_first_step(config.first_step.clone()),
             write_resolver: strict_resolver.with_first_step(config.first_step),
             strict_resolver,
+            accept_loss: config.accept_loss,
             hubs,
             placement: config.placement,
             creations: Creations::default(),

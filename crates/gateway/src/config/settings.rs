@@ -39,6 +39,7 @@ pub struct Settings {
     pub prefer_endpoints: Option<bool>,
     #[serde(default, deserialize_with = "first_step")]
     pub first_step: Option<v1::Consistency>,
+    pub accept_loss: Option<bool>,
     #[serde(default)]
     pub directory: DirectorySettings,
     #[serde(default)]
@@ -141,6 +142,7 @@ impl Settings {
             endpoints,
             prefer_endpoints: self.prefer_endpoints.unwrap_or(false),
             first_step: self.first_step,
+            accept_loss: self.accept_loss.unwrap_or(false),
             directory: self.directory,
             fallback: self.fallback.resolve()?,
             hosts,

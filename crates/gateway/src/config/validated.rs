@@ -43,6 +43,8 @@ pub struct Config {
     pub prefer_endpoints: bool,
     /// Consistency of the first lookup of a read, a method, a twin write or a message. `None` means linearizable.
     pub first_step: Option<berth_client::v1::Consistency>,
+    /// Sends twin writes and messages even to a hub that could lose them.
+    pub accept_loss: bool,
     pub directory: super::DirectorySettings,
     pub fallback: super::FallbackConfig,
     /// Host names of the gateway. A caller's signature must be for one of them.
