@@ -99,4 +99,4 @@ pub use devices::Behaviour;
 pub use faults::{FailNext, SendInterruption};
 pub use http::TlsError;
 pub use running::{Assignment, Emulator, RunningEmulator, StartError};
-pub use world::{LoadError, MessageEvent, MessageFilter, MessageRecord};
+pub use world::{Deliveries, DeviceAtHub, LoadError, MessageEvent, MessageFilter, MessageRecord};

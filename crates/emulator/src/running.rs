@@ -21,7 +21,7 @@ use crate::control::{Command, CommandError};
 use crate::devices::{Behaviours, Fleets};
 use crate::hosts::certificate_names;
 use crate::http::{ARM_HOSTS, EmulatorService, GLOBAL_DEVICE_HOST, Port, ServiceParts, Tls, TlsError, serve};
-use crate::world::{LoadError, MessageRecord, World};
+use crate::world::{DeviceAtHub, DpsKey, Hub, LoadError, MessageRecord, World};
 
 #[derive(Debug, Error)]
 pub enum StartError {
@@ -208,6 +208,23 @@ impl RunningEmulator {
             let hub = world.hub_index(&hub.to_ascii_lowercase()).map(|index| &world.hubs[index]);
             let devices = hub.into_iter().flat_map(|hub| &hub.devices);
             devices.map(|(id, identity)| (id.to_string(), identity.enabled)).collect()
+        })
+    }
+
+    /// Starts to record which desired properties reach their devices. The record has no limit.
+    pub fn record_deliveries(&self) {
+        self.service.with_world(|world, _| world.hubs.iter_mut().for_each(Hub::record_deliveries));
+    }
+
+    /// Returns a device's state at each hub. Injected faults do not affect the result.
+    pub fn device(&self, id: &str) -> Vec<DeviceAtHub> {
+        self.service.with_world(|world, _| {
+            let key = DpsKey::new(id);
+            let is_assigned = |hub: &Hub| {
+                let mut records = world.dps.iter().filter_map(|dps| dps.registrations.get(&key));
+                records.any(|record| record.hub.as_ref() == Some(&hub.host))
+            };
+            world.hubs.iter().map(|hub| hub.describe_device(id, is_assigned(hub))).collect()
         })
     }
 

@@ -41,6 +41,7 @@ pub(crate) use fields::Object;
 pub(crate) use hub::{
     ConnectError, Hub, HubQuota, IdentityRef, LIST_MAX, QUEUED_MAX, QueuedMessage, Throttle, TwinWrite,
 };
+pub use hub::{Deliveries, DeviceAtHub};
 pub(crate) use id::{DpsKey, is_device_id, is_registration_id};
 pub use message_log::{MessageEvent, MessageFilter, MessageRecord};
 pub(crate) use page::{Page, PageRequest};
@@ -109,6 +110,7 @@ impl World {
                 let (host, lag) = (hub.host.to_ascii_lowercase(), Duration::from_millis(hub.query_lag_ms));
                 Hub::new(&host, hub.tier, hub.units, lag, policies(&hub.policies, hub.disable_local_auth))
                     .with_message_log(message_log.clone())
+                    .with_presence(&config.switches)
                     .with_configurations(&hub.configurations)
             })
             .collect();
@@ -174,9 +176,12 @@ impl World {
         self.due.keys().next().map(|(at, _)| *at)
     }
 
-    /// Expires messages, then runs all events due by `now`, in order. Each event sees its own scheduled time.
+    /// Expires messages and shows late connections, then runs all events due by `now`, in order. Each event sees its own scheduled time.
     pub(crate) fn run_due_events(&mut self, now: Time) {
-        self.hubs.iter_mut().for_each(|hub| hub.expire_messages(now));
+        for hub in &mut self.hubs {
+            hub.expire_messages(now);
+            hub.show_connections(now);
+        }
         while let Some(entry) = self.due.first_entry() {
             let (at, _) = *entry.key();
             if at > now {

@@ -42,6 +42,9 @@ pub struct EmulatorArgs {
     /// Output file for the CA certificate that clients must trust
     #[arg(long, value_name = "FILE")]
     ca_file: Option<PathBuf>,
+    /// Show connections and activity five minutes late, as Azure can
+    #[arg(long)]
+    late_presence: bool,
     #[command(subcommand)]
     control: Option<ControlCommand>,
 }
@@ -69,6 +72,7 @@ fn read_config(args: &EmulatorArgs) -> Result<Config, Failure> {
     config.listen_http = args.listen_http.or(config.listen_http);
     config.listen_amqp = args.listen_amqp.or(config.listen_amqp);
     config.ca_file = args.ca_file.clone().or(config.ca_file);
+    config.switches.late_presence |= args.late_presence;
     Ok(config)
 }
 

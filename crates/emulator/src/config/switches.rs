@@ -53,6 +53,10 @@ pub struct Switches {
     pub detach_on_refusal: bool,
     /// Queues messages for a disabled device. If false, the hub reports the device as not found. Default true.
     pub queue_for_disabled_device: bool,
+    /// Shows connection states and last activities five minutes late, and neither for an IoT Edge device. Default false.
+    pub late_presence: bool,
+    /// The ID prefixes of devices that use HTTPS. They show activity, but no connection. None by default.
+    pub https_devices: Vec<String>,
 
     // The defaults below are what Berth assumes. Other values make `berth drill` report a difference.
     /// Top-level fields that an enrollment loses when it is replaced. None by default.
@@ -121,6 +125,8 @@ impl Default for Switches {
             distrust_national_classic_hosts: false,
             detach_on_refusal: false,
             queue_for_disabled_device: true,
+            late_presence: false,
+            https_devices: Vec::new(),
             update_drops_fields: Vec::new(),
             reprovision_changes_hub: true,
             state_follows_move: true,

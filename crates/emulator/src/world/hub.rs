@@ -1,11 +1,14 @@
 //! An IoT hub: its identity registry, connections and rate limits.
 
+mod deliveries;
 mod digital_twins;
 mod edge;
 mod keys;
 mod messages;
+mod presence;
 mod twins;
 
+pub use deliveries::{Deliveries, DeviceAtHub};
 pub(crate) use twins::TwinWrite;
 
 use std::collections::BTreeMap;
@@ -82,6 +85,9 @@ pub(crate) struct Hub {
     queues: messages::MessageQueues,
     pub(crate) feedback: FeedbackQueue,
     message_log: MessageLog,
+    presence: presence::Presence,
+    /// `None` unless a test has asked for them.
+    deliveries: Option<BTreeMap<Box<str>, Deliveries>>,
     /// Devices that lost their connection and have not yet been notified.
     pub(crate) disconnected: Vec<Box<str>>,
 }
@@ -114,6 +120,8 @@ impl Hub {
             queues: messages::MessageQueues::default(),
             feedback: FeedbackQueue::default(),
             message_log: MessageLog::default(),
+            presence: presence::Presence::default(),
+            deliveries: None,
             disconnected: Vec::new(),
         }
     }
@@ -297,6 +305,7 @@ impl Hub {
         self.drop_messages(id, now);
         let mut removed = self.devices.remove(id)?;
         self.decrement_counts(Some(&removed));
+        removed.shows_connected = false;
         if std::mem::take(&mut removed.connected) {
             self.disconnected.push(id.into());
         }
@@ -317,15 +326,12 @@ impl Hub {
 
     /// Returns the number of dropped connections.
     pub(crate) fn disconnect_all(&mut self, now: Time) -> usize {
-        let before = self.disconnected.len();
-        for (id, identity) in &mut self.devices {
-            if std::mem::take(&mut identity.connected) {
-                identity.connection_updated = now;
-                self.disconnected.push(id.clone());
-            }
+        let connected = self.devices.iter().filter(|(_, identity)| identity.connected);
+        let ids = Vec::from_iter(connected.map(|(id, _)| id.clone()));
+        for id in &ids {
+            self.disconnect(id, now);
         }
-        self.connected = 0;
-        self.disconnected.len() - before
+        ids.len()
     }
 
     /// Connects a device, which receives its messages. The identity and twin etags do not change.
@@ -344,8 +350,8 @@ impl Hub {
         let identity = self.devices.get_mut(id).filter(|identity| identity.enabled);
         let identity = identity.ok_or(ConnectError::Unauthorized)?;
         self.connected += usize::from(!std::mem::replace(&mut identity.connected, true));
-        identity.connection_updated = now;
-        identity.last_activity = now;
+        self.note_connection(id, now);
+        self.note_delivery(id, None);
         self.drain_queue(id, MessageEvent::Received, now);
         Ok(())
     }
@@ -356,7 +362,7 @@ impl Hub {
         let was_connected = std::mem::take(&mut identity.connected);
         if was_connected {
             self.connected -= 1;
-            identity.connection_updated = now;
+            self.note_connection(id, now);
             self.disconnected.push(id.into());
         }
         was_connected

@@ -33,6 +33,9 @@ pub(crate) struct Identity {
     pub(crate) status_updated: Time,
     #[serde(skip)]
     pub(crate) connected: bool,
+    /// This and the next two fields are what the hub shows, which can be late.
+    #[serde(skip)]
+    pub(crate) shows_connected: bool,
     pub(crate) connection_updated: Time,
     pub(crate) last_activity: Time,
     pub(crate) authentication: Authentication,
@@ -74,6 +77,7 @@ impl Identity {
             status_reason: None,
             status_updated: Time::NEVER,
             connected: false,
+            shows_connected: false,
             connection_updated: Time::NEVER,
             last_activity: Time::NEVER,
             authentication,
@@ -208,7 +212,7 @@ impl Identity {
     }
 
     fn connection(&self) -> &'static str {
-        if self.connected { "Connected" } else { "Disconnected" }
+        if self.shows_connected { "Connected" } else { "Disconnected" }
     }
 
     fn status(&self) -> &'static str {

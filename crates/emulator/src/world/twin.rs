@@ -98,6 +98,10 @@ impl Twin {
         rest.iter().try_fold(values.get(*first)?, |value, name| value.get(name)).cloned()
     }
 
+    pub(crate) fn desired_names(&self) -> impl Iterator<Item = String> {
+        self.desired.iter().flat_map(|desired| desired.values.keys().cloned())
+    }
+
     /// Returns `true` if the desired property is set and differs from the reported one.
     pub(crate) fn has_pending_desired(&self, property: &str) -> bool {
         let value = self.desired.as_deref().and_then(|desired| desired.values.get(property));

@@ -10,6 +10,7 @@ mod fleet;
 mod hosts;
 mod hub;
 mod messages;
+mod presence;
 mod quotas;
 mod shapes;
 mod support;

@@ -72,6 +72,7 @@ impl Hub {
         }
         let output = identity.twin_json(target);
         self.insert(target.device, changed, now);
+        self.note_delivery(target.device, desired.as_ref().filter(|_| target.module.is_none()));
         Ok(output)
     }
 
