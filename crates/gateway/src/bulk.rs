@@ -2,6 +2,7 @@
 //! under the same rules as a single write.
 
 mod format;
+mod held;
 mod keys;
 
 use std::collections::BTreeMap;
@@ -19,13 +20,15 @@ use http_body_util::BodyExt as _;
 use serde_json::{Value, json};
 
 use crate::body::Payload;
+use crate::copies::Copies;
 use crate::device::{already_exists, is_between_hubs, no_hub_error};
 use crate::error::{ERROR_CODE, GatewayError, HubErrorCode, new_tracking_id};
 use crate::locate::{Search, fan_out, is_unmapped, moving_error, refuse_write};
 use crate::placement::{CreateOutcome, Placement, parent_of};
-use crate::proxy::{BufferedRequest, Proxy, relay_response};
+use crate::proxy::{BufferedRequest, Proxy, halfway_to, relay_response};
 use crate::route::{Operation, Route};
 use format::{BulkItem, BulkResult, parse_items};
+use held::Hold;
 
 /// The hub that gets an item.
 struct Destination {
@@ -47,6 +50,8 @@ impl Destination {
 enum Pass {
     /// Sends all items to the hubs that the directory names.
     Mapped,
+    /// Sends the twin writes that the first pass has held, if the leader lets them pass.
+    Held,
     /// Follows the devices that those hubs did not have. Their items did not run, so a second attempt is safe.
     FollowMissing,
 }
@@ -55,6 +60,25 @@ enum Pass {
 struct MissingItem<'a> {
     item: &'a BulkItem,
     hub: String,
+}
+
+/// Why a pass does not send an item.
+enum Unsent {
+    Failed(GatewayError),
+    Held(Hold),
+}
+
+impl From<GatewayError> for Unsent {
+    fn from(error: GatewayError) -> Self {
+        Self::Failed(error)
+    }
+}
+
+/// The items that have no outcome after a pass.
+#[derive(Default)]
+struct Remaining<'a> {
+    missing: Vec<MissingItem<'a>>,
+    held: Vec<(&'a BulkItem, Hold)>,
 }
 
 struct BulkCall<'a> {
@@ -92,9 +116,11 @@ impl Proxy {
             tracking_id: new_tracking_id(),
         };
         let mut result = BulkResult::default();
-        let missing = call.run(Pass::Mapped, items.iter().collect(), &mut result).await;
+        let Remaining { mut missing, held } =
+            call.run(Pass::Mapped, items.iter().collect(), &mut result).await;
+        missing.extend(call.run_held(held, &mut result).await);
         let missing = missing.into_iter().map(|missing| missing.item).collect();
-        for MissingItem { item, hub } in call.run(Pass::FollowMissing, missing, &mut result).await {
+        for MissingItem { item, hub } in call.run(Pass::FollowMissing, missing, &mut result).await.missing {
             result.errors.push(call.fail(item, &moving_error(&hub)));
         }
         match call.policy_key {
@@ -107,56 +133,77 @@ impl Proxy {
 }
 
 impl BulkCall<'_> {
-    /// Sends one request to each hub. Adds all outcomes to `result`, except those of the missing items.
-    async fn run<'i>(
-        &self,
-        pass: Pass,
-        items: Vec<&'i BulkItem>,
-        result: &mut BulkResult,
-    ) -> Vec<MissingItem<'i>> {
+    /// Sends one request to each hub. Adds all outcomes to `result`, except those of the remaining items.
+    async fn run<'i>(&self, pass: Pass, items: Vec<&'i BulkItem>, result: &mut BulkResult) -> Remaining<'i> {
         // Save half the time for the writes.
-        let deadline = Instant::now() + self.request.remaining() / 2;
-        let destinations = fan_out(items.iter().map(|item| async move {
-            match pass {
-                Pass::Mapped => self.locate(item, deadline).await,
-                Pass::FollowMissing => {
-                    let (result, problem) = with_problem(Box::pin(self.follow(item, deadline))).await;
-                    result.map_err(|error| error.explained_by(problem))
-                }
-            }
-        }));
+        let deadline = halfway_to(self.request.deadline);
+        let destinations = fan_out(items.iter().map(|item| self.route_item(pass, item, deadline)));
         let destinations: Vec<_> = destinations.collect().await;
         let (mut by_hub, mut disabled) = (BTreeMap::<String, Vec<&BulkItem>>::new(), Vec::new());
-        let mut placed = BTreeMap::new();
+        let (mut placed, mut copies, mut remaining) =
+            (BTreeMap::new(), BTreeMap::new(), Remaining::default());
         for (item, destination) in items.into_iter().zip(destinations) {
-            call_log::item(item.device.as_str(), destination.as_ref().ok().map(|to| to.hub.as_str()));
+            if !matches!(destination, Err(Unsent::Held(Hold { refusal: None, .. }))) {
+                call_log::item(
+                    item.device.as_str(),
+                    destination.as_ref().ok().map(|(to, _)| to.hub.as_str()),
+                );
+            }
             match destination {
-                Ok(Destination { hub, needs_recheck, placed: new }) => {
+                Ok((Destination { hub, needs_recheck, placed: new }, found)) => {
+                    copies.extend(found.map(|found| (item.device.as_str(), found)));
                     placed.extend(new.map(|new| (item.device.as_str(), new)));
                     by_hub.entry(hub).or_default().push(item);
                     disabled.extend(needs_recheck.then_some(&item.device));
                 }
-                Err(error) => result.errors.push(self.fail(item, &error)),
+                Err(Unsent::Failed(error)) => result.errors.push(self.fail(item, &error)),
+                Err(Unsent::Held(hold)) => remaining.held.push((item, hold)),
             }
         }
-        let parts = fan_out(by_hub.iter().map(|(hub, items)| self.apply_and_settle(hub, items, &placed)));
+        let parts =
+            fan_out(by_hub.iter().map(|(hub, items)| self.apply_with_copies(hub, items, &placed, &copies)));
         let parts: Vec<_> = parts.collect().await;
         let rechecks = fan_out(
             disabled.iter().map(|device| self.proxy.reconcile_enabled(device, self.request.deadline)),
         );
         rechecks.collect::<()>().await;
-        let mut missing = Vec::new();
         for ((hub, items), part) in by_hub.into_iter().zip(parts) {
             result.warnings.extend(part.warnings);
             result.rotated_keys.extend(part.rotated_keys);
             for error in part.errors {
                 match items.iter().find(|item| item.has_error(&error, HubErrorCode::DeviceNotFound)) {
-                    Some(&item) => missing.push(MissingItem { item, hub: hub.clone() }),
+                    Some(&item) => remaining.missing.push(MissingItem { item, hub: hub.clone() }),
                     None => result.errors.push(error),
                 }
             }
         }
-        missing
+        remaining
+    }
+
+    /// Returns the hub for an item, and the copies that must change with it.
+    async fn route_item<'c>(
+        &'c self,
+        pass: Pass,
+        item: &'c BulkItem,
+        deadline: Instant,
+    ) -> Result<(Destination, Option<Copies<'c>>), Unsent> {
+        let copies = match item.change() {
+            Some(change) => self.proxy.find_copies(&item.device, change, deadline).await?,
+            None => None,
+        };
+        let destination = match (copies.as_ref().and_then(Copies::hub), pass) {
+            (Some(hub), _) => Destination::at(hub.to_owned(), false),
+            (None, Pass::Mapped | Pass::Held) => self.locate(pass, item, deadline).await?,
+            (None, Pass::FollowMissing) => {
+                let (result, problem) = with_problem(Box::pin(self.follow(item, deadline))).await;
+                result.map_err(|error| error.explained_by(problem))?
+            }
+        };
+        Ok((destination, copies))
+    }
+
+    fn is_guarded(&self, item: &BulkItem) -> bool {
+        !self.proxy.accept_loss && item.writes_only_twin()
     }
 
     /// Logs the error of an item, and returns its entry in the result.
@@ -171,7 +218,7 @@ impl BulkCall<'_> {
         item.error(error.code.name(), &error.message)
     }
 
-    async fn locate(&self, item: &BulkItem, deadline: Instant) -> Result<Destination, GatewayError> {
+    async fn locate(&self, pass: Pass, item: &BulkItem, deadline: Instant) -> Result<Destination, Unsent> {
         let device = item.device.as_str();
         let lookup = tokio::time::timeout_at(deadline.into(), self.proxy.strict_resolver.resolve(device));
         let timed_out = |_| {
@@ -179,12 +226,18 @@ impl BulkCall<'_> {
         };
         let at = match lookup.await.map_err(timed_out)? {
             Ok(at) => at,
-            Err(error) => return self.locate_unresolved(item, error, deadline).await,
+            Err(error) => return Ok(self.locate_unresolved(item, error, deadline).await?),
         };
+        if at.doubt.is_some() && self.is_guarded(item) {
+            return match pass {
+                Pass::Held => self.check_held(item, at, deadline).await,
+                _ => Err(Unsent::Held(Hold { hub: at.hub, refusal: None })),
+            };
+        }
         let is_new =
             item.may_create_device() && self.check_create(item, &at.hub, &self.hubs, deadline).await?;
         if is_new && at.moving.as_ref().is_some_and(is_between_hubs) {
-            return Err(moving_error(&at.hub));
+            return Err(moving_error(&at.hub).into());
         }
         let placed = is_new.then(|| Placement { hub: at.hub.clone(), epoch: None });
         Ok(Destination { hub: at.hub, needs_recheck: false, placed })
@@ -194,6 +247,7 @@ impl BulkCall<'_> {
         Search {
             operation: self.route.operation,
             creates: item.may_create_device(),
+            is_guarded: self.is_guarded(item),
             arrived: Instant::now(),
             deadline,
         }
@@ -230,10 +284,12 @@ impl BulkCall<'_> {
     ) -> Result<Destination, GatewayError> {
         let no_hub = match error {
             ResolveError::NoHub(no_hub) => no_hub,
-            ResolveError::Failed(error) => return Err(self.proxy.directory_unavailable(&error)),
+            ResolveError::Failed(error) => {
+                return Err(self.proxy.lookup_error(self.is_guarded(item), &error));
+            }
         };
         let not_found = || no_hub_error(&no_hub, item.may_create_device());
-        let disabled_at = self.proxy.disabled_hub(&no_hub, deadline).await?;
+        let disabled_at = self.proxy.disabled_hub(&no_hub, self.is_guarded(item), deadline).await?;
         let needs_recheck = disabled_at.is_some();
         if disabled_at.is_none() && !is_unmapped(&no_hub) {
             return Err(not_found());
@@ -280,7 +336,7 @@ impl BulkCall<'_> {
         let call = Call {
             deadline: remaining,
             repeatable: true,
-            accept_loss: self.proxy.accept_loss || !item.writes_only_twin(),
+            accept_loss: !self.is_guarded(item),
             ..Call::default()
         };
         let mut drift = None;
@@ -288,8 +344,9 @@ impl BulkCall<'_> {
             device,
             call,
             &mut drift,
-            |_| std::future::ready(true),
-            |at| async move { self.proxy.probe(&at.hub, device, deadline).await.map(|()| at.hub) },
+            // Held items have had their wait.
+            |_| std::future::ready(false),
+            |at| async move { self.proxy.probe(&at.hub, device, deadline).await.map(|_| at.hub) },
         );
         let result = Box::pin(search).await;
         match result {
@@ -312,14 +369,42 @@ impl BulkCall<'_> {
         }
     }
 
+    /// Applies one hub's items, and then changes their copies.
+    async fn apply_with_copies(
+        &self,
+        hub: &str,
+        items: &[&BulkItem],
+        placed: &BTreeMap<&str, Placement>,
+        copies: &BTreeMap<&str, Copies<'_>>,
+    ) -> BulkResult {
+        let copies_of = |item: &BulkItem| item.change().and(copies.get(item.device.as_str()));
+        let moving = Vec::from_iter(items.iter().filter_map(|item| Some((*item, copies_of(item)?))));
+        let end = self.request.deadline;
+        // Save half the time for the copies.
+        let deadline =
+            if moving.iter().any(|(_, copies)| copies.hub().is_some()) { halfway_to(end) } else { end };
+        let mut result = self.apply_and_settle(hub, items, placed, deadline).await;
+        let finished = moving
+            .iter()
+            .map(|(item, copies)| copies.finish(item.outcome(&result.errors), item.has_etag(), end));
+        let finished: Vec<_> = fan_out(finished).collect().await;
+        for ((item, _), finished) in moving.iter().zip(finished) {
+            let Err(error) = finished else { continue };
+            result.errors.retain(|entry| !entry.as_object().is_some_and(|entry| item.is_named_in(entry)));
+            result.errors.push(self.fail(item, &error));
+        }
+        result
+    }
+
     /// Applies one hub's items, and makes the mappings of new devices agree with the result.
     async fn apply_and_settle(
         &self,
         hub: &str,
         items: &[&BulkItem],
         placed: &BTreeMap<&str, Placement>,
+        deadline: Instant,
     ) -> BulkResult {
-        let response = self.send(hub, items).await;
+        let response = self.send(hub, items, deadline).await;
         // A hub can report failed items with a success status.
         let is_success = response.as_ref().is_ok_and(|response| response.status().is_success());
         let outcome = if is_success { CreateOutcome::Failed } else { CreateOutcome::of(&response) };
@@ -393,7 +478,12 @@ impl BulkCall<'_> {
         })
     }
 
-    async fn send(&self, hub: &str, items: &[&BulkItem]) -> Result<Response<Payload>, GatewayError> {
+    async fn send(
+        &self,
+        hub: &str,
+        items: &[&BulkItem],
+        deadline: Instant,
+    ) -> Result<Response<Payload>, GatewayError> {
         let (operation, path, request) = (self.route.operation, self.route.segments(), self.request);
         let mut body: Value = items.iter().map(|item| Value::Object(item.fields.clone())).collect();
         if let Some(key) = self.policy_key {
@@ -405,7 +495,8 @@ impl BulkCall<'_> {
             Ok(permit) => permit,
             Err(failure) => return failure.into_response(hub),
         };
-        let result = self.proxy.send(operation, hub, &relay, request.remaining()).await;
+        let result =
+            self.proxy.send(operation, hub, &relay, deadline.saturating_duration_since(Instant::now())).await;
         result.map(relay_response).or_else(|failure| failure.into_response(hub))
     }
 }

@@ -1,11 +1,13 @@
 //! Forwards a single-device call to the device's hub, and follows the device if it moves.
 
+mod identity;
+
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use berth_azure::id::DeviceId;
 use berth_azure::{Relay, RelayedBody};
-use berth_client::v1::{DriftClass, MemberPhase, NegativeKind, OperationKind, ReconcileDeviceRequest};
+use berth_client::v1::{DriftClass, MemberPhase, NegativeKind, ReconcileDeviceRequest};
 use berth_client::{
     Call, DeviceError, HubFailure as _, HubFailureKind, Moving, NoHub, ResolveError, Resolved, Resolver,
     Source,
@@ -27,7 +29,7 @@ use crate::hubs::{HubError, unreached_error};
 use crate::locate::{Search, is_unmapped, moving_error, refuse_write};
 use crate::permits::HubPermit;
 use crate::placement::{CreateOutcome, parent_of};
-use crate::proxy::{BufferedRequest, DIRECTORY_RETRY_AFTER, Proxy, relay_response};
+use crate::proxy::{BufferedRequest, DIRECTORY_RETRY_AFTER, Proxy, halfway_to, relay_response};
 use crate::route::{Operation, Route, query_parameter};
 
 /// Response header with the mapping's source and its age in seconds. Set only if the mapping was not
@@ -89,18 +91,18 @@ pub(crate) fn method_timeout(route: &Route, uri: &Uri, body: &[u8]) -> Duration 
 }
 
 impl Proxy {
-    pub(crate) async fn forward_device_call(
+    /// Sends a call to the device's hub, or only to `hub` if that is set.
+    async fn forward_call(
         &self,
         route: &Route,
         device: &DeviceId,
         request: BufferedRequest,
+        hub: Option<&str>,
     ) -> Result<Response<Payload>, GatewayError> {
         let (operation, is_module_identity) = (route.operation, route.is_module_identity());
         let (segments, query) = (route.segments(), request.uri.query());
         let mut headers = request.headers.clone();
-        // A .NET client creates identities under an empty ETag, which a hub treats as none.
-        let has_empty_etag = headers.get(IF_MATCH).is_some_and(|etag| etag.is_empty() || etag == "\"\"");
-        if operation == Operation::PutIdentity && has_empty_etag {
+        if operation == Operation::PutIdentity && headers.get(IF_MATCH).is_some_and(is_empty_etag) {
             headers.remove(IF_MATCH);
         }
         let writes_identity = operation == Operation::PutIdentity && !is_module_identity;
@@ -140,13 +142,16 @@ impl Proxy {
             was_missing,
             permit,
         };
+        if let Some(hub) = hub {
+            return Box::pin(hub_call.forward_to(device.as_str(), hub)).await;
+        }
         let call = Call { repeatable: operation.is_read(), ..self.call(operation, remaining) };
         let mut drift = None;
         let future = self.resolver_for(operation).with_device_or_drift(
             device.as_str(),
             call,
             &mut drift,
-            |_| std::future::ready(true),
+            |at| std::future::ready(hub_call.admit_hold(&at)),
             |at| hub_call.attempt(at),
         );
         let result = Box::pin(future).await;
@@ -209,22 +214,10 @@ impl Proxy {
                 }
             }
             Err(DeviceError::Unresolved(ResolveError::Failed(error))) => {
-                return Err(self.directory_unavailable(&error));
+                return Err(self.lookup_error(self.is_guarded(operation), &error));
             }
         };
         Ok(relay_response(response))
-    }
-
-    /// Describes an operation to the resolver. A change to an identity never waits for doubt to end.
-    pub(crate) fn call(&self, operation: Operation, deadline: Duration) -> Call {
-        let kind = match operation {
-            Operation::InvokeMethod => OperationKind::Method,
-            Operation::SendMessage => OperationKind::Message,
-            _ if operation.is_read() => OperationKind::Read,
-            _ => OperationKind::Write,
-        };
-        let accept_loss = self.accept_loss || (kind == OperationKind::Write && !operation.writes_twin());
-        Call { deadline, kind, accept_loss, ..Call::default() }
     }
 
     /// Reads and direct methods may use a fallback mapping. A read reports its source in a header, and a
@@ -249,7 +242,7 @@ impl Proxy {
         if operation == Operation::InvokeMethod {
             return Ok(None);
         }
-        self.disabled_hub(no_hub, deadline).await
+        self.disabled_hub(no_hub, self.is_guarded(operation), deadline).await
     }
 
     /// Makes the directory recheck a device that may have been enabled or created again. Its lookups would
@@ -278,7 +271,7 @@ struct HubCall<'a> {
     /// For module identity calls: a read of the device, which disambiguates a 401.
     module_probe: Option<&'a Relay>,
     deadline: Instant,
-    /// Set once a hub reports the device as not found or offline.
+    /// Set once a hub reports the device as not found or offline, or the call is held.
     was_missing: &'a AtomicBool,
     /// The call's permit at the hub that it was last sent to.
     permit: &'a Mutex<Option<HubPermit>>,
@@ -330,11 +323,24 @@ impl HubCall<'_> {
     fn admit_wait(self, at: &Resolved) -> Result<(), GatewayError> {
         let is_expected = at.moving.as_ref().is_some_and(|moving| moving.to == at.hub);
         let may_wait = is_expected || self.was_missing.load(Ordering::Relaxed);
-        if may_wait && !self.permit.lock().as_mut().is_none_or(HubPermit::start_waiting) {
-            self.proxy.metrics.record_shed("one_hub");
+        if may_wait && !self.start_waiting() {
             return Err(moving_error(&at.hub).with_retry_after(ENROLLING_RETRY_AFTER));
         }
         Ok(())
+    }
+
+    /// Returns true if a held write may wait. It counts as a call that waits for a moving device.
+    fn admit_hold(self, at: &Resolved) -> bool {
+        self.was_missing.store(true, Ordering::Relaxed);
+        self.acquire_permit(&at.hub).is_ok() && self.start_waiting()
+    }
+
+    fn start_waiting(self) -> bool {
+        let has_room = self.permit.lock().as_mut().is_none_or(HubPermit::start_waiting);
+        if !has_room {
+            self.proxy.metrics.record_shed("one_hub");
+        }
+        has_room
     }
 
     /// Serves a device without a mapping at the hub that has it. Reads use the same hub as queries.
@@ -346,7 +352,7 @@ impl HubCall<'_> {
         let hub = match self.operation.is_read() {
             true => {
                 let found = self.proxy.search_for_call(device.as_str(), self.hub_search()).await?;
-                let mapped = self.proxy.mapped_hub(no_hub, self.deadline).await?;
+                let mapped = self.proxy.mapped_hub(no_hub, false, self.deadline).await?;
                 mapped.filter(|hub| found.contains(hub)).or_else(|| found.into_iter().next())
             }
             false => self.proxy.find_unmapped(device, no_hub, self.hub_search()).await?,
@@ -393,6 +399,7 @@ impl HubCall<'_> {
         Search {
             operation: self.operation,
             creates: self.search.is_some(),
+            is_guarded: self.proxy.is_guarded(self.operation),
             arrived: Instant::now(),
             deadline: self.deadline,
         }
@@ -478,8 +485,7 @@ impl HubCall<'_> {
         search: IdentitySearch<'_>,
         hub: &str,
     ) -> Result<Response<RelayedBody>, HubError> {
-        let now = Instant::now();
-        let deadline = now + self.deadline.saturating_duration_since(now) / 2;
+        let deadline = halfway_to(self.deadline);
         HubCall { operation: Operation::GetIdentity, deadline, ..self }.send(search.probe, hub).await
     }
 
@@ -500,6 +506,11 @@ impl HubCall<'_> {
         self.proxy.record_result(self.operation, hub, result.as_ref().err(), self.method_timeout);
         result
     }
+}
+
+/// A .NET client creates identities under an empty ETag, which a hub treats as none.
+fn is_empty_etag(etag: &HeaderValue) -> bool {
+    etag.is_empty() || etag == "\"\""
 }
 
 /// Returns true if a member's identity may be at neither hub. A staged member is at its source, and a settled

@@ -11,6 +11,7 @@
 //! `handler` routes, limits and authenticates each request, and drops the headers that `headers` does not list. It
 //! buffers the body, because a retry may go to another hub. `device` calls `with_device`, and `fleet` merges the
 //! responses of all online hubs. Writes never use a fallback mapping. Continuation tokens are stateless.
+//! `hold` keeps twin writes and messages from a hub that could lose them, and `copies` revokes a moving device at both hubs.
 //!
 //! `hub_connection` keeps one `amqp/client` connection per hub and sends the current token every minute. The client
 //! never resends a message, and reports "not sent" only if the message can no longer leave. `feedback` holds at most
@@ -20,6 +21,7 @@
 mod body;
 mod bulk;
 pub mod config;
+mod copies;
 mod device;
 mod diagnosis;
 mod entra;
@@ -30,6 +32,7 @@ mod feedback;
 mod fleet;
 mod handler;
 mod headers;
+mod hold;
 mod hub_connection;
 mod hubs;
 mod listen;

@@ -5,8 +5,8 @@ use std::time::{Duration, Instant};
 use berth_azure::hub::API_VERSION;
 use berth_azure::id::DeviceId;
 use berth_azure::{AzureError, Relay};
-use berth_client::v1::{DriftClass, GetRequest, NegativeKind, get_request};
-use berth_client::{HubFailure as _, HubFailureKind, NoHub, Resolved, hub_backoff};
+use berth_client::v1::{DriftClass, GetRequest, GetResponse, NegativeKind, get_request};
+use berth_client::{ApiError, HubFailure as _, HubFailureKind, NoHub, Resolved, hub_backoff};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use futures_util::{FutureExt as _, StreamExt as _, TryStreamExt as _, stream};
@@ -31,6 +31,8 @@ pub(crate) struct Search {
     pub(crate) operation: Operation,
     /// A create expects to find nothing, so it never waits after an earlier search.
     pub(crate) creates: bool,
+    /// Set for a twin write or a message, which must not go to a copy.
+    pub(crate) is_guarded: bool,
     /// The call shares any search that has begun since. A message can arrive long before its turn in its device's queue.
     pub(crate) arrived: Instant,
     pub(crate) deadline: Instant,
@@ -56,14 +58,14 @@ pub(crate) fn is_unmapped(no_hub: &NoHub) -> bool {
 }
 
 impl Proxy {
-    /// Succeeds if `hub` has the device.
-    pub(crate) async fn probe(&self, hub: &str, device: &str, deadline: Instant) -> Result<(), HubError> {
+    /// Succeeds if `hub` has the device. Returns its twin or its identity, both of which show its status.
+    pub(crate) async fn probe(&self, hub: &str, device: &str, deadline: Instant) -> Result<Bytes, HubError> {
         // Twin reads have a much larger quota than registry reads, but a basic-tier hub refuses them.
         match self.read(Operation::GetTwin, hub, ["twins", device], deadline).await {
             Err(failure) if failure.seen() == HubFailureKind::Final => {
-                self.read(Operation::GetIdentity, hub, ["devices", device], deadline).await.map(drop)
+                self.read(Operation::GetIdentity, hub, ["devices", device], deadline).await
             }
-            result => result.map(drop),
+            result => result,
         }
     }
 
@@ -198,7 +200,7 @@ impl Proxy {
     ) -> Result<Option<String>, GatewayError> {
         let mut found = self.search_for_call(device.as_str(), search).await?;
         if let Some(actual) = found.first().filter(|_| is_unmapped(no_hub))
-            && let Some(mapped) = self.mapped_hub(no_hub, search.deadline).await?
+            && let Some(mapped) = self.mapped_hub(no_hub, search.is_guarded, search.deadline).await?
         {
             return if found.contains(&mapped) {
                 Ok(Some(mapped))
@@ -220,9 +222,14 @@ impl Proxy {
     pub(crate) async fn disabled_hub(
         &self,
         no_hub: &NoHub,
+        is_guarded: bool,
         deadline: Instant,
     ) -> Result<Option<String>, GatewayError> {
-        if no_hub.kind == NegativeKind::Disabled { self.mapped_hub(no_hub, deadline).await } else { Ok(None) }
+        if no_hub.kind == NegativeKind::Disabled {
+            self.mapped_hub(no_hub, is_guarded, deadline).await
+        } else {
+            Ok(None)
+        }
     }
 
     /// Returns the hub at which a create brings back a device whose identity was deleted.
@@ -232,26 +239,46 @@ impl Proxy {
         deadline: Instant,
     ) -> Result<Option<String>, GatewayError> {
         if no_hub.kind == NegativeKind::Unassigned {
-            self.mapped_hub(no_hub, deadline).await
+            self.mapped_hub(no_hub, false, deadline).await
         } else {
             Ok(None)
         }
     }
 
-    /// Returns the hub that a mapping keeps while its status is not `ASSIGNED`.
+    /// Returns the hub that a mapping keeps while its status is not `ASSIGNED`. A guarded call fails if that hub could lose it.
     pub(crate) async fn mapped_hub(
         &self,
         no_hub: &NoHub,
+        is_guarded: bool,
         deadline: Instant,
     ) -> Result<Option<String>, GatewayError> {
         if !no_hub.confirmed || no_hub.epoch == 0 {
             return Ok(None);
         }
-        let device = Some(get_request::Device::DeviceId(no_hub.device_id.clone()));
+        let Some((hub, found)) = self.stored_mapping(&no_hub.device_id, deadline).await? else {
+            return Ok(None);
+        };
+        if is_guarded {
+            Box::pin(self.refuse_idle_copy(&no_hub.device_id, &hub, &found, deadline)).await?;
+        }
+        Ok(Some(hub))
+    }
+
+    /// Returns a mapping of any status, and its hub. Returns `None` if the directory has no hub for the device.
+    pub(crate) async fn stored_mapping(
+        &self,
+        device: &str,
+        deadline: Instant,
+    ) -> Result<Option<(String, GetResponse)>, GatewayError> {
+        let device = Some(get_request::Device::DeviceId(device.to_owned()));
         let request = GetRequest { device, ..Default::default() };
         let client = self.resolver.client().with_deadline(deadline.saturating_duration_since(Instant::now()));
-        let found = client.get(request).await.map_err(|error| self.directory_unavailable(&error))?;
-        Ok(found.mapping.map(|mapping| mapping.hub).filter(|hub| !hub.is_empty()))
+        let found = match client.get(request).await {
+            Err(error) if matches!(error.api_error(), Some(ApiError::NoHub { .. })) => return Ok(None),
+            result => result.map_err(|error| self.directory_unavailable(&error))?,
+        };
+        let hub = found.mapping.as_ref().map(|mapping| mapping.hub.clone()).filter(|hub| !hub.is_empty());
+        Ok(hub.map(|hub| (hub, found)))
     }
 }
 

@@ -10,6 +10,7 @@ use berth_client::{ApiError, Error, HubFailure as _, HubFailureKind, Resolver};
 use berth_edge::failure_log::LineLimit;
 use bytes::Bytes;
 use http::{HeaderMap, Method, Response, Uri};
+use serde_json::{Map, Value};
 
 use crate::body::Payload;
 use crate::config::PlacementConfig;
@@ -143,6 +144,18 @@ impl BufferedRequest {
     pub(crate) fn remaining(&self) -> Duration {
         self.deadline.saturating_duration_since(Instant::now())
     }
+}
+
+/// Returns the end of the first half of the remaining time.
+pub(crate) fn halfway_to(deadline: Instant) -> Instant {
+    let now = Instant::now();
+    now + deadline.saturating_duration_since(now) / 2
+}
+
+/// Returns a non-empty string field. Hubs ignore the case of field names.
+pub(crate) fn text<'a>(fields: &'a Map<String, Value>, name: &str) -> Option<&'a str> {
+    let (_, value) = fields.iter().find(|(key, _)| key.eq_ignore_ascii_case(name))?;
+    value.as_str().filter(|text| !text.is_empty())
 }
 
 /// Converts a hub's response into a streamed response for the caller.

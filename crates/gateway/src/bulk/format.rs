@@ -8,8 +8,10 @@ use serde::Deserialize;
 use serde_json::{Map, Value, json};
 
 use crate::body::Payload;
+use crate::copies::{Change, Outcome};
 use crate::error::{ErrorFormat, GatewayError, HubErrorCode};
 use crate::fleet::json_response;
+use crate::proxy::text;
 
 /// Matches the limit of an IoT hub.
 const ITEMS_MAX: usize = 100;
@@ -43,12 +45,6 @@ pub(super) struct BulkResult {
     pub(super) errors: Vec<Value>,
     pub(super) warnings: Vec<Value>,
     pub(super) rotated_keys: Vec<Value>,
-}
-
-/// Returns a non-empty string field. Hubs ignore the case of field names.
-fn text<'a>(fields: &'a Map<String, Value>, name: &str) -> Option<&'a str> {
-    let (_, value) = fields.iter().find(|(key, _)| key.eq_ignore_ascii_case(name))?;
-    value.as_str().filter(|text| !text.is_empty())
 }
 
 pub(super) fn invalid(message: String) -> GatewayError {
@@ -102,6 +98,31 @@ impl BulkItem {
     /// The other modes can disable a device, which must never wait.
     pub(super) fn writes_only_twin(&self) -> bool {
         self.mode().is_some_and(|mode| mode.to_ascii_lowercase().starts_with("updatetwin"))
+    }
+
+    /// Returns `None` unless the item updates or deletes the identity of a device.
+    pub(super) fn change(&self) -> Option<Change> {
+        let mode = self.mode().filter(|_| !self.renews_key && self.module().is_none())?;
+        match mode.to_ascii_lowercase().as_str() {
+            "delete" | "deleteifmatchetag" => Some(Change::Delete),
+            "update" | "updateifmatchetag" => Change::of_update(&self.fields),
+            _ => None,
+        }
+    }
+
+    pub(super) fn has_etag(&self) -> bool {
+        self.mode().is_some_and(|mode| mode.to_ascii_lowercase().ends_with("ifmatchetag"))
+    }
+
+    /// Reads this item's outcome from the errors of its hub.
+    pub(super) fn outcome(&self, errors: &[Value]) -> Outcome {
+        let Some(error) = errors.iter().find(|error| self.is_failed_by(error)) else { return Outcome::Done };
+        match error.as_object().and_then(|error| text(error, "errorCode")) {
+            Some(
+                "ServerError" | "ServiceUnavailable" | "ThrottleBacklogLimitExceeded" | "ThrottlingException",
+            ) => Outcome::Failed,
+            _ => Outcome::Refused,
+        }
     }
 
     /// Returns true if `error` is about this item, or names no device and so concerns the whole request.

@@ -68,7 +68,7 @@ impl Proxy {
         let resolved = fan_out(rows.into_iter().zip(lookups).map(|(row, lookup)| async move {
             let mapped = match lookup {
                 Ok(at) => Some(at.hub),
-                Err(no_hub) => self.mapped_hub(&no_hub, deadline).await?,
+                Err(no_hub) => self.mapped_hub(&no_hub, false, deadline).await?,
             };
             Ok::<_, GatewayError>(Row { mapped, ..row })
         }));

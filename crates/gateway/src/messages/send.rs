@@ -36,7 +36,7 @@ pub(super) struct MessageSend<'a> {
     delivery: &'a Delivery,
     arrived: Instant,
     deadline: Instant,
-    /// Set once a hub reports the device as not found.
+    /// Set once a hub reports the device as not found, or the message is held.
     was_missing: AtomicBool,
     /// Set while a connection has the message. An attempt can also time out while it waits for a slot.
     is_sending: AtomicBool,
@@ -92,7 +92,7 @@ impl<'a> MessageSend<'a> {
                 device.as_str(),
                 call,
                 &mut drift,
-                |_| std::future::ready(true),
+                |_| self.admit_hold(),
                 |at| self.attempt(at),
             );
             let (Err(error), problem) = with_problem(pin!(sent)).await else { return Ok(()) };
@@ -153,7 +153,7 @@ impl<'a> MessageSend<'a> {
                 self.send_unresolved(device, &no_hub).await
             }
             DeviceError::Unresolved(ResolveError::Failed(error)) => {
-                Err(lookup_refusal(self.proxy.directory_unavailable(&error)))
+                Err(lookup_refusal(self.proxy.lookup_error(self.is_guarded(), &error)))
             }
         }
     }
@@ -195,6 +195,14 @@ impl<'a> MessageSend<'a> {
     async fn switch_destination(&self, destination: Destination) -> Result<(), Refusal> {
         self.ticket.set_destination(destination.clone());
         self.reserve(destination).await
+    }
+
+    /// Returns true if a held message may wait. It counts as a message to a moving device.
+    async fn admit_hold(&self) -> bool {
+        self.was_missing.store(true, Ordering::Relaxed);
+        let slot =
+            tokio::time::timeout_at(self.deadline.into(), self.switch_destination(Destination::Moving));
+        matches!(slot.await, Ok(Ok(())))
     }
 
     async fn attempt(&self, at: Resolved) -> Result<(), AttemptError> {
@@ -243,7 +251,7 @@ impl<'a> MessageSend<'a> {
         self.switch_destination(Destination::Moving).await?;
         let hub = match is_unmapped(no_hub) {
             true => self.proxy.find_unmapped(device, no_hub, self.search()).await,
-            false => self.proxy.disabled_hub(no_hub, self.deadline).await,
+            false => self.proxy.disabled_hub(no_hub, self.is_guarded(), self.deadline).await,
         };
         let hub =
             hub.and_then(|hub| hub.ok_or_else(|| no_hub_error(no_hub, false))).map_err(lookup_refusal)?;
@@ -259,10 +267,15 @@ impl<'a> MessageSend<'a> {
         Err(failure.into_rejection(&hub))
     }
 
+    fn is_guarded(&self) -> bool {
+        self.proxy.is_guarded(Operation::SendMessage)
+    }
+
     fn search(&self) -> Search {
         Search {
             operation: Operation::SendMessage,
             creates: false,
+            is_guarded: self.is_guarded(),
             arrived: self.arrived,
             deadline: self.deadline,
         }

@@ -1,0 +1,72 @@
+//! Adds the copies of a moving device to a single update or deletion of its identity.
+
+use berth_azure::id::DeviceId;
+use http::header::IF_MATCH;
+use http::{Response, StatusCode};
+
+use crate::body::Payload;
+use crate::copies::{Change, Outcome};
+use crate::error::GatewayError;
+use crate::locate::moving_error;
+use crate::proxy::{BufferedRequest, DIRECTORY_RETRY_AFTER, Proxy, halfway_to};
+use crate::route::{Operation, Route};
+
+impl Proxy {
+    pub(crate) async fn forward_device_call(
+        &self,
+        route: &Route,
+        device: &DeviceId,
+        request: BufferedRequest,
+    ) -> Result<Response<Payload>, GatewayError> {
+        match change_in(route, &request) {
+            Some(change) => Box::pin(self.forward_change(route, device, request, change)).await,
+            None => self.forward_call(route, device, request, None).await,
+        }
+    }
+
+    async fn forward_change(
+        &self,
+        route: &Route,
+        device: &DeviceId,
+        mut request: BufferedRequest,
+        change: Change,
+    ) -> Result<Response<Payload>, GatewayError> {
+        let deadline = request.deadline;
+        let has_etag = request.headers.get(IF_MATCH).is_some_and(|etag| etag != "*" && etag != "\"*\"");
+        let Some(copies) = self.find_copies(device, change, deadline).await? else {
+            return self.forward_call(route, device, request, None).await;
+        };
+        if copies.hub().is_some() {
+            // Save half the time for the copies.
+            request.deadline = halfway_to(deadline);
+        }
+        let result = self.forward_call(route, device, request, copies.hub()).await;
+        let outcome = match (result.as_ref().map(Response::status), copies.hub()) {
+            (Ok(status), _) if status.is_success() => Outcome::Done,
+            // DPS has just moved the identity. After a 404, the app would take the device for deleted.
+            (Ok(StatusCode::NOT_FOUND), Some(hub)) => {
+                return Err(moving_error(hub).with_retry_after(DIRECTORY_RETRY_AFTER));
+            }
+            (Ok(status), _) if status.is_client_error() && status != StatusCode::TOO_MANY_REQUESTS => {
+                Outcome::Refused
+            }
+            _ => Outcome::Failed,
+        };
+        copies.finish(outcome, has_etag, deadline).await?;
+        result
+    }
+}
+
+/// Returns `None` unless the call updates or deletes the identity of a device.
+fn change_in(route: &Route, request: &BufferedRequest) -> Option<Change> {
+    match route.operation {
+        _ if route.is_module_identity() => None,
+        Operation::DeleteIdentity => Some(Change::Delete),
+        Operation::PutIdentity
+            if request.headers.get(IF_MATCH).is_some_and(|etag| !super::is_empty_etag(etag)) =>
+        {
+            Change::of_update(&serde_json::from_slice(&request.body).ok()?)
+        }
+        _ => None,
+    }
+}

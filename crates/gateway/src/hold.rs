@@ -1,0 +1,76 @@
+//! The gateway's part in holding twin writes and messages while their hub could lose them. The leader decides, except
+//! for a device that lookups give no hub.
+
+use std::time::{Duration, Instant};
+
+use berth_client::v1::{GetResponse, OperationKind};
+use berth_client::{ApiError, Call, Error};
+
+use crate::diagnosis::{FailureKind, for_apps};
+use crate::error::{GatewayError, HubErrorCode};
+use crate::proxy::{DIRECTORY_RETRY_AFTER, Proxy};
+use crate::route::Operation;
+
+/// `Retry-After` for a write to a disabled or retired device. Such a device does not arrive by itself.
+const IDLE_RETRY_AFTER: Duration = Duration::from_secs(60);
+
+impl Proxy {
+    /// Returns true if doubt holds the operation. A change to an identity never waits for doubt to end.
+    pub(crate) fn is_guarded(&self, operation: Operation) -> bool {
+        !self.accept_loss && (operation.writes_twin() || operation == Operation::SendMessage)
+    }
+
+    /// Describes an operation to the resolver.
+    pub(crate) fn call(&self, operation: Operation, deadline: Duration) -> Call {
+        let kind = match operation {
+            Operation::InvokeMethod => OperationKind::Method,
+            Operation::SendMessage => OperationKind::Message,
+            _ if operation.is_read() => OperationKind::Read,
+            _ => OperationKind::Write,
+        };
+        Call { deadline, kind, accept_loss: !self.is_guarded(operation), ..Call::default() }
+    }
+
+    /// Returns the error for a failed lookup. If the leader has held the call, it names the cause and the way out.
+    pub(crate) fn lookup_error(&self, is_guarded: bool, error: &Error) -> GatewayError {
+        match error.api_error() {
+            Some(ApiError::Unverified { problem, retry_after, .. }) if is_guarded => {
+                held_error(&for_apps(problem), DIRECTORY_RETRY_AFTER.max(*retry_after))
+                    .caused_by(FailureKind::Unverified, error)
+            }
+            _ => self.directory_unavailable(error),
+        }
+    }
+
+    /// Fails if a write to a disabled or retired device could reach a copy at its `mapped` hub.
+    pub(crate) async fn refuse_idle_copy(
+        &self,
+        device: &str,
+        mapped: &str,
+        found: &GetResponse,
+        deadline: Instant,
+    ) -> Result<(), GatewayError> {
+        if found.doubt == 0 || !self.has_device(mapped, device, deadline).await? {
+            return Ok(());
+        }
+        // The device has arrived, and was disabled before Berth confirmed it. An offline source cannot show that.
+        if !found.copy_hubs.is_empty()
+            && found.seen_at.is_empty()
+            && self.hubs_with_device(&found.copy_hubs, device, deadline).await?.is_empty()
+        {
+            return Ok(());
+        }
+        let problem = format!(
+            "`{mapped}` could lose the write: the device is disabled or retired, and its identity there may be a copy; \
+             accept_loss sends it anyway; otherwise enable the device and let it register"
+        );
+        Err(held_error(&problem, IDLE_RETRY_AFTER).at_hub(mapped))
+    }
+}
+
+fn held_error(problem: &str, retry_after: Duration) -> GatewayError {
+    let message = format!("Berth cannot confirm the device's hub: {problem}; the call did not run");
+    GatewayError::new(HubErrorCode::ServiceUnavailable, message)
+        .with_retry_after(retry_after)
+        .with_kind(FailureKind::Unverified)
+}
