@@ -94,7 +94,10 @@ def expect_all(op: str, expected: dict[str, Any], **request: Any) -> None:
 
 
 class Call:
-    """A call of `with_device`. Its `action` is read, update, method or send. Each returns the ID."""
+    """A call of `with_device`. Its `action` is read, update, method or send. Each returns the ID.
+
+    A method and a send state their kinds. `kind=None` states nothing.
+    """
 
     def __init__(self, language: str, device: str, hold: int = 0, **options: Any) -> None:
         self.language, self.device, self.trace = language, device, WORK / f"trace-{next(_numbers)}"
@@ -103,6 +106,9 @@ class Call:
         if hold:
             self.hold.touch()
         options = {"repeatable": False, "only_reads": False, "action": "method", **options}
+        options.setdefault("kind", {"method": "method", "send": "message"}.get(options["action"]))
+        if options["kind"] is None:
+            del options["kind"]
         self.future = submit(
             language,
             "with_device",

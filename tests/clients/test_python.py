@@ -70,6 +70,24 @@ class Concurrency(Scenario):
 
         asyncio.run(run())
 
+    def test_writes_beyond_the_slots_take_no_fallback(self) -> None:
+        [device] = create_devices(1)
+        client = AsyncBerth(AGENT, timeout=WAIT_SECONDS)
+        self.addCleanup(client.close)
+        asyncio.run(client.lookup(device))
+        for node in nodes.values():
+            node.kill()
+
+        async def run() -> None:
+            writes = (client.with_device(device, get_hub, timeout=6) for _ in range(WAITING))
+            results = asyncio.gather(*writes, return_exceptions=True)
+            await asyncio.sleep(0)
+            self.assertEqual(await client.with_device(device, get_hub, kind="method"), HUB_A)
+            for result in await results:
+                self.assertTrue(isinstance(result, BerthError) and result.retryable, result)
+
+        asyncio.run(run())
+
     def test_threads_with_a_loop_per_request_share_a_client(self) -> None:
         devices = create_devices(8)
         client = AsyncBerth(AGENT, timeout=WAIT_SECONDS)
@@ -115,7 +133,7 @@ class Scripted(unittest.TestCase):
 
     def test_batch_rows_equal_constructed_locations(self) -> None:
         usual = Location("d", HUB_A, "s", "ASSIGNED", 1, 2, "ACTIVE", None, "LINEARIZABLE", 0, None)
-        row = {name: value for name, value in vars(usual).items() if name != "timeout_ms"}
+        row = {name: value for name, value in vars(usual).items() if name not in ("timeout_ms", "doubt")}
         body = json.dumps([row, row | {"new_field": 1}]).encode()
         found = Berth(serve(b"HTTP/1.0 200 OK\r\n\r\n" + body)).lookup_many(["d", "d"])
         self.assertEqual(found, [usual, usual])

@@ -39,7 +39,24 @@ public abstract record Row(string DeviceId, string Status);
 
 /// <summary>A device's hub. Any source other than LINEARIZABLE may be out of date.</summary>
 public sealed record Location(string DeviceId, string Status, string Hub, string Stamp, long Epoch, long Revision,
-    string HubState, Move? Move, string Source, long? AgeMs) : Row(DeviceId, Status);
+    string HubState, Move? Move, string Source, long? AgeMs) : Row(DeviceId, Status)
+{
+    /// <summary>Why this hub could lose a write or a message: SWITCHED, RETURNING or SEEN_ELSEWHERE. It is usually null.</summary>
+    public string? Doubt { get; init; }
+}
+
+/// <summary>What an operation does at the hub.</summary>
+public enum OperationKind
+{
+    /// <summary>Changes a twin, or anything else that the hub stores.</summary>
+    Write,
+    /// <summary>Sends a cloud-to-device message.</summary>
+    Message,
+    /// <summary>Invokes a direct method.</summary>
+    Method,
+    /// <summary>Reads a twin or an identity. It may also run at the device's previous hub.</summary>
+    Read,
+}
 
 /// <summary>A device without a hub. Unless the result is confirmed, it may have one by now.</summary>
 public sealed record NoHub(string DeviceId, string Status, bool Confirmed) : Row(DeviceId, Status);
@@ -174,19 +191,28 @@ public sealed class BerthClient : IDisposable
         return rows;
     }
 
+#pragma warning disable CA1068 // Callers pass the token by position, so the options that they name follow it.
     /// <summary>Runs one hub call at the device's hub, and again if that is safe. Throws its last error when retries end.</summary>
     /// <remarks>An error with <c>Data["BerthError"]</c> may be temporary, and does not prove that the device is gone.</remarks>
     /// <param name="deviceId">The device.</param>
     /// <param name="operation">The hub call.</param>
     /// <param name="repeatable">Allows a retry after an unknown outcome.</param>
-    /// <param name="onlyReads">Allows a read at the device's previous hub.</param>
+    /// <param name="onlyReads">Equals <see cref="OperationKind.Read"/>.</param>
     /// <param name="timeout">The limit of all attempts together.</param>
     /// <param name="cancellationToken">Ends the call. The operation may have run.</param>
+    /// <param name="kind">The default is a write. A write or a message waits while its hub could lose it, and fails with DEVICE_UNVERIFIED.</param>
+    /// <param name="acceptLoss">Lets a write or a message run wherever a method would. The device may then never get it.</param>
     public async Task<T> WithDeviceAsync<T>(string deviceId, Func<Location, CancellationToken, Task<T>> operation,
-        bool repeatable = false, bool onlyReads = false, TimeSpan? timeout = null, CancellationToken cancellationToken = default)
+        bool repeatable = false, bool onlyReads = false, TimeSpan? timeout = null, CancellationToken cancellationToken = default,
+        OperationKind? kind = null, bool acceptLoss = false)
     {
+        if (onlyReads && (kind ??= OperationKind.Read) != OperationKind.Read)
+        {
+            throw new ArgumentException($"onlyReads contradicts the kind {kind}; remove one of them", nameof(kind));
+        }
+        var stated = Query("kind", [kind?.ToString().ToLowerInvariant()]) + (acceptLoss ? "&accept_loss=true" : "");
         var deadline = Deadline(timeout);
-        var next = await CallAsync(ms => ($"{LookupPath(deviceId)}?timeout_ms={ms}", null), deadline, ReadAsync<JsonElement>, false,
+        var next = await CallAsync(ms => ($"{LookupPath(deviceId)}?timeout_ms={ms}{stated}", null), deadline, ReadAsync<JsonElement>, false,
             cancellationToken).ConfigureAwait(false);
         for (Exception? last = null; ;)
         {
@@ -229,12 +255,14 @@ public sealed class BerthClient : IDisposable
 
     /// <summary>Runs a hub call that has no result.</summary>
     public Task WithDeviceAsync(string deviceId, Func<Location, CancellationToken, Task> operation,
-        bool repeatable = false, bool onlyReads = false, TimeSpan? timeout = null, CancellationToken cancellationToken = default) =>
+        bool repeatable = false, bool onlyReads = false, TimeSpan? timeout = null, CancellationToken cancellationToken = default,
+        OperationKind? kind = null, bool acceptLoss = false) =>
         WithDeviceAsync(deviceId, async (at, limit) =>
         {
             await operation(at, limit).ConfigureAwait(false);
             return true;
-        }, repeatable, onlyReads, timeout, cancellationToken);
+        }, repeatable, onlyReads, timeout, cancellationToken, kind, acceptLoss);
+#pragma warning restore CA1068
 
     /// <summary>Yields matching changes. It resumes without a gap, but can repeat events since the last token.</summary>
     public async IAsyncEnumerable<Change> WatchAsync(

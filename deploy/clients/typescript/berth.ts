@@ -53,6 +53,8 @@ export interface Location {
   move: { migration: string; from: string; to: string; phase: string } | null;
   source: 'LINEARIZABLE' | 'BOUNDED' | 'LAST_KNOWN' | 'DPS';
   ageMs: number | null;
+  /** Why this hub could lose a write or a message. */
+  doubt?: 'SWITCHED' | 'RETURNING' | 'SEEN_ELSEWHERE';
 }
 
 /** A device without a hub. Unless `confirmed` is set, it may have one by now. */
@@ -106,10 +108,16 @@ export interface CallOptions {
   signal?: AbortSignal;
 }
 
+export type OperationKind = 'read' | 'method' | 'message' | 'write';
+
 export interface DeviceOptions extends CallOptions {
+  /** The default is a write. A write or a message waits while its hub could lose it, and fails with DEVICE_UNVERIFIED. */
+  kind?: OperationKind;
+  /** Lets a write or a message run wherever a method would. The device may then never get it. */
+  acceptLoss?: boolean;
   /** Allows a retry after an unknown outcome. */
   repeatable?: boolean;
-  /** Allows a read at the device's previous hub. */
+  /** Equals the kind `read`, which may also run at the device's previous hub. */
   onlyReads?: boolean;
 }
 
@@ -175,7 +183,8 @@ export class Berth {
   ): Promise<T> {
     const limit = this.#limit(options);
     const path = `/v1/lookup/${encodeURIComponent(deviceId)}`;
-    let at = camelCase<Attempt>(await this.#call((ms) => [`${path}?timeout_ms=${ms}`], limit, parse));
+    const stated = kindQuery(options);
+    let at = camelCase<Attempt>(await this.#call((ms) => [`${path}?timeout_ms=${ms}${stated}`], limit, parse));
     for (let last: unknown; ; ) {
       try {
         const detail = `device \`${deviceId}\` at \`${at.hub}\`: no response in time; the operation may have run`;
@@ -306,6 +315,11 @@ export class Berth {
       limit.signal?.removeEventListener('abort', cancel);
     }
   }
+}
+
+function kindQuery({ onlyReads, kind = onlyReads ? 'read' : undefined, acceptLoss }: DeviceOptions): string {
+  if (onlyReads && kind !== 'read') throw new TypeError(`onlyReads contradicts the kind \`${kind}\`; remove one of them`);
+  return (kind ? `&kind=${encodeURIComponent(kind)}` : '') + (acceptLoss ? '&accept_loss=true' : '');
 }
 
 function msUntil(limit: Limit): number {

@@ -68,8 +68,9 @@ async Task<object?> RunAsync(Request request)
         case "lookup_many":
             return (await client.LookupManyAsync(request.Devices!, timeout)).ToArray<object>();
         case "with_device":
-            return (await client.WithDeviceAsync(
-                request.Device, (at, limit) => CallHubAsync(request, at, limit), request.Repeatable, request.OnlyReads, timeout))?.DeviceId;
+            OperationKind? kind = request.Kind is null ? null : Enum.Parse<OperationKind>(request.Kind, ignoreCase: true);
+            return (await client.WithDeviceAsync(request.Device, (at, limit) => CallHubAsync(request, at, limit),
+                request.Repeatable, request.OnlyReads, timeout, kind: kind, acceptLoss: request.AcceptLoss))?.DeviceId;
         case "watch":
             if (changes is not null) await changes.DisposeAsync();
             var options = new WatchOptions(request.Hub, Devices: request.Devices, Labels: request.Labels, After: request.After, Initial: request.Initial);
@@ -99,4 +100,5 @@ async Task RespondAsync(Request request)
 }
 
 internal sealed record Request(int Id, string Op, int TimeoutMs, string? Agent, string Device, string[]? Devices, string Trace,
-    string Action, int HubPort, bool Repeatable, bool OnlyReads, Dictionary<string, string>? Labels, string? After, bool Initial, string? Hub);
+    string Action, int HubPort, bool Repeatable, bool OnlyReads, Dictionary<string, string>? Labels, string? After, bool Initial, string? Hub,
+    string? Kind, bool AcceptLoss);

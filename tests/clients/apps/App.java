@@ -36,7 +36,8 @@ public final class App {
     private static volatile Iterator<Berth.Change> changes;
 
     private record Request(int id, String op, int timeoutMs, String agent, String device, List<String> devices, String trace, String action,
-            int hubPort, boolean repeatable, boolean onlyReads, Map<String, String> labels, String after, boolean initial, String hub) { }
+            int hubPort, boolean repeatable, boolean onlyReads, Map<String, String> labels, String after, boolean initial, String hub,
+            String kind, boolean acceptLoss) { }
 
     private App() { }
 
@@ -86,7 +87,12 @@ public final class App {
     private static Object run(Request request) throws Exception {
         var client = (request.agent() == null ? BERTH : new Berth(request.agent())).withTimeout(Duration.ofMillis(request.timeoutMs()));
         var options = Stream.of(Berth.Option.values())
-                .filter(option -> option == Berth.Option.REPEATABLE ? request.repeatable() : request.onlyReads());
+                .filter(option -> switch (option) {
+                    case REPEATABLE -> request.repeatable();
+                    case ONLY_READS -> request.onlyReads();
+                    case ACCEPT_LOSS -> request.acceptLoss();
+                    default -> option.name().equalsIgnoreCase(request.kind());
+                });
         return switch (request.op()) {
             case "lookup" -> client.lookup(request.device());
             case "lookup_many" -> client.lookupMany(request.devices());

@@ -42,14 +42,15 @@ async function callHub(request, at) {
 /** @param {any} request */
 async function run(request) {
   const client = request.agent ? new Berth({ agent: request.agent }) : berth;
-  const { device, devices, labels, after, initial, repeatable, only_reads: onlyReads, timeout_ms: timeoutMs } = request;
+  const { device, devices, labels, after, initial, timeout_ms: timeoutMs } = request;
+  const { kind, accept_loss: acceptLoss, repeatable, only_reads: onlyReads } = request;
   switch (request.op) {
     case 'lookup':
       return client.lookup(device, { timeoutMs });
     case 'lookup_many':
       return client.lookupMany(devices, { timeoutMs });
     case 'with_device':
-      return client.withDevice(device, (at) => callHub(request, at), { repeatable, onlyReads, timeoutMs });
+      return client.withDevice(device, (at) => callHub(request, at), { kind, acceptLoss, repeatable, onlyReads, timeoutMs });
     case 'watch':
       await changes?.return();
       changes = client.watch({ hub: request.hub, devices, labels, after, initial, timeoutMs });

@@ -58,6 +58,7 @@ def run(request: dict[str, Any]) -> Any:
             return client.lookup_many(request["devices"], timeout=timeout)
         case "with_device":
             options = {"repeatable": request["repeatable"], "only_reads": request["only_reads"], "timeout": timeout}
+            options |= {key: request[key] for key in request.keys() & {"kind", "accept_loss"}}
             call = functools.partial(call_hub, request)
             operation = (lambda at: asyncio.to_thread(call, at)) if IS_ASYNC else call
             return client.with_device(request["device"], operation, **options)

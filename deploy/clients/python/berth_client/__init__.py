@@ -20,6 +20,7 @@ from urllib.parse import quote, urlencode
 
 __all__ = ["AsyncBerth", "Berth", "BerthError", "Change", "DeviceState", "HubFailure", "Location", "Move", "NoHub"]
 _Status = Literal["UNKNOWN", "UNASSIGNED", "ENROLLING", "ASSIGNED", "DISABLED", "FAILED", "MISSING"]
+_Kind = Literal["read", "method", "message", "write"]
 _T = TypeVar("_T")
 _BATCH_MAX = 10_000
 _BODY_MAX = 16_384
@@ -29,6 +30,7 @@ _READ_MAX = 65_536
 _SLOTS = 128
 # With fewer seconds left, a lookup could fail only for lack of time.
 _LOOKUP_MIN = 0.25
+_TIMEOUT_MS_MAX = 2**31 - 1
 # A healthy watch has an event every 5 seconds.
 _SILENCE_MAX = 15
 _CHUNK_SIZE = re.compile(rb"([0-9a-fA-F]++).*\r\n")
@@ -83,6 +85,8 @@ class Location:
     age_ms: int | None
     timeout_ms: int | None
     """In `with_device`, the time that this attempt may take."""
+    doubt: Literal["SWITCHED", "RETURNING", "SEEN_ELSEWHERE"] | None = None
+    """Why this hub could lose a write or a message."""
 
 
 _LOCATION_FIELDS = [field.name for field in dataclasses.fields(Location)]
@@ -363,9 +367,12 @@ class _Client:
         headers = _header_lines(self._inject_headers) if self._inject_headers else ""
         return _Call(self._agent, headers, request, deadline, patient)
 
-    def _lookup(self, device_id: str, deadline: float, wait: bool = False) -> _Call:
+    def _lookup(self, device_id: str, deadline: float, stated: str = "", wait_ms: int = 0) -> _Call:
+        """With `wait_ms`, the lookup starts a call, and can wait that long at the agent."""
         path = f"/v1/lookup/{quote(device_id, safe='')}"
-        return self._call(lambda ms: (f"{path}?timeout_ms={ms}" if wait else path, None), deadline)
+        return self._call(
+            lambda ms: (f"{path}?timeout_ms={min(ms, wait_ms)}{stated}" if wait_ms else path, None), deadline
+        )
 
     def _batch(self, device_ids: list[str], deadline: float) -> _Call:
         return self._call(lambda _: ("/v1/lookup", {"device_ids": device_ids}), deadline)
@@ -404,17 +411,22 @@ class Berth(_Client):
         device_id: str,
         operation: Callable[[Location], _T],
         *,
+        kind: _Kind | None = None,
+        accept_loss: bool = False,
         repeatable: bool = False,
         only_reads: bool = False,
         timeout: float | None = None,
     ) -> _T:
         """Runs one hub call at the device's hub, and again if that is safe. Raises its last error when retries end.
 
-        `repeatable` allows a retry after an unknown outcome. `only_reads` allows a read at the device's previous hub.
+        The default `kind` is a write. Unless `accept_loss` is set, a write or a message waits while its hub could lose
+        it, and fails with DEVICE_UNVERIFIED. `repeatable` allows a retry after an unknown outcome.
+        `only_reads` equals the kind "read", which may also run at the device's previous hub.
         The timeout cannot interrupt the operation, so pass `Location.timeout_ms` to the call.
         An error with the attribute `berth_error` may be temporary, and does not prove that the device is gone.
         """
-        call = self._lookup(device_id, self._deadline(timeout), wait=True)
+        stated = _kind_query(kind, only_reads, accept_loss)
+        call = self._lookup(device_id, self._deadline(timeout), stated, _TIMEOUT_MS_MAX)
         attempts = _Attempts(self._run(call), call.deadline, repeatable=repeatable, only_reads=only_reads)
         while True:
             try:
@@ -558,13 +570,15 @@ class AsyncBerth(_Client):
         device_id: str,
         operation: Callable[[Location], Awaitable[_T]],
         *,
+        kind: _Kind | None = None,
+        accept_loss: bool = False,
         repeatable: bool = False,
         only_reads: bool = False,
         timeout: float | None = None,
     ) -> _T:
         """See `Berth.with_device`. At the timeout, it cancels the operation and fails with DEADLINE_EXCEEDED."""
         deadline = self._deadline(timeout)
-        first = await self._first_attempt(device_id, deadline)
+        first = await self._first_attempt(device_id, deadline, _kind_query(kind, only_reads, accept_loss))
         attempts = _Attempts(first, deadline, repeatable=repeatable, only_reads=only_reads)
         while True:
             at = attempts.location()
@@ -620,18 +634,26 @@ class AsyncBerth(_Client):
             slots = self._thread.slots = _Slots()
         return slots
 
-    async def _first_attempt(self, device_id: str, deadline: float) -> Any:
+    async def _first_attempt(self, device_id: str, deadline: float, stated: str) -> Any:
         slots = self._slots()
         while slots.calls.locked():
+            at = None
             try:
-                return await self._run(self._lookup(device_id, deadline), slots.lookups)
+                at = await self._run(self._lookup(device_id, deadline), slots.lookups)
+                is_certain = at.get("source") == "LINEARIZABLE" and not at.get("doubt")
+                if is_certain and not stated:
+                    return at
+                # A plain lookup holds no write and carries no kind. A held write must wait here, without a slot.
+                call = self._lookup(device_id, deadline, stated, _TIMEOUT_MS_MAX if is_certain else 1000)
+                return await self._run(call, slots.lookups)
             except BerthError as error:
                 pause = (error.retry_after_ms or 1000) / 1000
-                if error.reason != "DEVICE_ENROLLING" or time.monotonic() + pause + _LOOKUP_MIN >= deadline:
+                may_wait = error.retryable if at else error.reason == "DEVICE_ENROLLING"
+                if not may_wait or time.monotonic() + pause + _LOOKUP_MIN >= deadline:
                     raise
             await asyncio.sleep(pause)
         async with slots.calls:
-            return await self._run(self._lookup(device_id, deadline, wait=True))
+            return await self._run(self._lookup(device_id, deadline, stated, _TIMEOUT_MS_MAX))
 
     async def _run(self, call: _Call, slots: asyncio.Semaphore | None = None, stream: bool = False) -> Any:
         while True:
@@ -729,8 +751,15 @@ def _header_lines(inject: Callable[[dict[str, str]], object]) -> str:
     return "".join(name + ": " + value + "\r\n" for name, value in headers.items())
 
 
+def _kind_query(kind: _Kind | None, only_reads: bool, accept_loss: bool) -> str:
+    if only_reads and kind not in (None, "read"):
+        raise ValueError(f"only_reads contradicts the kind `{kind}`; remove one of them")
+    kind = "read" if only_reads else kind
+    return ("" if kind is None else f"&kind={quote(kind)}") + ("&accept_loss=true" if accept_loss else "")
+
+
 def _ms_until(deadline: float) -> int:
-    return max(1, int(min((deadline - time.monotonic()) * 1000, 2**31 - 1)))
+    return max(1, int(min((deadline - time.monotonic()) * 1000, _TIMEOUT_MS_MAX)))
 
 
 def _strings(values: Iterable[str]) -> list[str]:
@@ -758,15 +787,15 @@ def _location(row: dict[str, Any]) -> Location:
 
 def _rows(batch: list[dict[str, Any]]) -> list[Location | NoHub]:
     rows: list[Location | NoHub] = []
-    # The usual row has every field except `timeout_ms`, so it can become the location's `__dict__` without a copy.
-    usual_size = len(_LOCATION_FIELDS) - 1
+    # The usual row lacks only `timeout_ms` and `doubt`, so it can become the location's `__dict__` without a copy.
+    usual_size = len(_LOCATION_FIELDS) - 2
     for row in batch:
         if not row["hub"]:
             rows.append(_build(NoHub, row))
         elif len(row) != usual_size or row["move"]:
             rows.append(_location(row))
         else:
-            row["timeout_ms"] = None
+            row["timeout_ms"] = row["doubt"] = None
             location = object.__new__(Location)
             _set_location_fields(location, row)
             rows.append(location)

@@ -92,9 +92,10 @@ public final class Berth {
     /**
      * A device's hub. Any source other than LINEARIZABLE may be out of date. {@code move} and
      * {@code ageMs} can be null. In {@code withDevice}, {@code timeoutMs} is the time that the attempt may take.
+     * {@code doubt} is null, or says why this hub could lose a write: SWITCHED, RETURNING or SEEN_ELSEWHERE.
      */
     public record Location(String deviceId, String hub, String stamp, String status, long epoch, long revision,
-            String hubState, Move move, String source, Long ageMs, Long timeoutMs) implements Row { }
+            String hubState, Move move, String source, Long ageMs, Long timeoutMs, String doubt) implements Row { }
 
     /** A device without a hub. Unless the result is confirmed, it may have one by now. */
     public record NoHub(String deviceId, String status, boolean confirmed) implements Row { }
@@ -132,12 +133,26 @@ public final class Berth {
         T run(Location at) throws E;
     }
 
-    /** What {@code withDevice} may do with an operation. */
+    /** What an operation does, and what {@code withDevice} may do with it. Without a kind, it is a write. */
     public enum Option {
         /** Allows a retry after an unknown outcome. */
-        REPEATABLE,
-        /** Allows a read at the device's previous hub. */
-        ONLY_READS
+        REPEATABLE(null),
+        /** Equals {@link #READ}. */
+        ONLY_READS("read"),
+        /** Reads a twin or an identity. It may also run at the device's previous hub. */
+        READ("read"),
+        /** Invokes a direct method. */
+        METHOD("method"),
+        /** Sends a cloud-to-device message. It waits like a write. */
+        MESSAGE("message"),
+        /** Changes what the hub stores. It waits while the hub could lose it, and fails with DEVICE_UNVERIFIED. */
+        WRITE("write"),
+        /** Lets a write or a message run wherever a method would. The device may then never get it. */
+        ACCEPT_LOSS(null);
+
+        private final String kind;
+
+        Option(String kind) { this.kind = kind; }
     }
 
     /** Filters a watch and sets its start. The default start is the first read of the stream. */
@@ -250,7 +265,9 @@ public final class Berth {
         long deadline = deadline();
         boolean repeatable = List.of(options).contains(Option.REPEATABLE);
         boolean onlyReads = List.of(options).contains(Option.ONLY_READS);
-        var next = call(ms -> new Request("/v1/lookup/" + encode(deviceId) + "?timeout_ms=" + ms, null), deadline, JsonObject.class, false);
+        String stated = kindQuery(List.of(options));
+        var next = call(ms -> new Request("/v1/lookup/" + encode(deviceId) + "?timeout_ms=" + ms + stated, null),
+                deadline, JsonObject.class, false);
         Exception last = null;
         while (true) {
             var step = GSON.fromJson(next, Step.class);
@@ -282,6 +299,14 @@ public final class Berth {
                         deviceId, next.get("hub").getAsString(), last.getClass().getSimpleName());
             }
         }
+    }
+
+    private static String kindQuery(List<Option> options) {
+        var kinds = options.stream().map(option -> option.kind).filter(Objects::nonNull).distinct().toList();
+        if (kinds.size() > 1) {
+            throw new IllegalArgumentException("one of the options " + options + " contradicts the kind of another; state one kind");
+        }
+        return (kinds.isEmpty() ? "" : "&kind=" + kinds.get(0)) + (options.contains(Option.ACCEPT_LOSS) ? "&accept_loss=true" : "");
     }
 
     /** Asks {@code classify}, and then recognizes the errors of Azure's SDK without importing it. */
