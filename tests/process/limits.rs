@@ -139,7 +139,7 @@ async fn unread_responses_are_bounded() {
 async fn unread_streams_are_bounded() {
     let cluster = start().await;
     let device = Some(v1::lookup_request::Device::DeviceId("d".repeat(128)));
-    let lookup = Some(v1::LookupRequest { device, consistency: None });
+    let lookup = Some(v1::LookupRequest { device, ..Default::default() });
     let lookups =
         Bytes::from(framed(&v1::LookupStreamRequest { tag: 1, lookup }.encode_to_vec()).repeat(100));
     let open = |_| {

@@ -1,6 +1,7 @@
 //! Wraps a hub client in a tower layer, so that callers address devices instead of hubs.
 #![allow(clippy::print_stdout, reason = "the example prints its result")]
 
+use berth_client::v1::OperationKind;
 use berth_client::{
     AtHub, Call, Client, ForDevice, HubFailure, HubFailureKind, Options, Resolver, ResolverOptions,
     WithDeviceLayer,
@@ -38,7 +39,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let devices = ServiceBuilder::new().layer(WithDeviceLayer::new(resolver)).service(hubs);
     let request = ForDevice {
         device_id: "meter-000001".to_owned(),
-        call: Call::default(),
+        call: Call { kind: OperationKind::Read, ..Call::default() },
         request: "GET /twins/meter-000001",
     };
     println!("{}", devices.oneshot(request).await?);

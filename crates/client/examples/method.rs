@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use berth_azure::id::{DeviceId, HostName};
 use berth_azure::{AzureError, Credential, Endpoints, KeySource, System, Transport, hub};
+use berth_client::v1::OperationKind;
 use berth_client::{Call, Client, Options, Resolved, Resolver, ResolverOptions};
 
 #[tokio::main]
@@ -31,7 +32,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
         hub::Service::new(azure.clone(), host, credential).invoke(&device, &method_call).await
     };
     // The resolver follows the device if it moves. The method never runs twice.
-    let call = Call { deadline: Duration::from_secs(60), ..Call::default() };
+    let call = Call { deadline: Duration::from_secs(60), kind: OperationKind::Method, ..Call::default() };
     let response = resolver.with_device(&id, call, invoke).await?;
     println!("{response:?}");
     Ok(())

@@ -26,6 +26,9 @@ internal sealed class RefusedException(string reason, string detail) : Exception
     public string Reason => reason;
 }
 
+/// <summary>What an operation does. A write or a message waits while its hub could lose it.</summary>
+internal enum Kind { Write, Message, Method, Read }
+
 /// <summary>Share one instance in a process. Put any token or client certificate on <paramref name="http"/>.</summary>
 internal sealed class Devices(HttpClient http, IReadOnlyList<Uri> nodes)
 {
@@ -40,12 +43,14 @@ internal sealed class Devices(HttpClient http, IReadOnlyList<Uri> nodes)
     /// <remarks>
     /// With <paramref name="firstStep"/>, such as "bounded:5s" or "local", a replica may name the first hub. See docs/regions.md.
     /// Omit it when you repeat a call that has failed, because the replica may name a dead hub.
+    /// With <paramref name="acceptLoss"/>, a write or a message also runs at a hub that could lose it.
     /// </remarks>
-    public async Task<T> WithDeviceAsync<T>(
-        string device, Func<string, CancellationToken, Task<T>> operation, TimeSpan timeout, string? firstStep = null)
+    public async Task<T> WithDeviceAsync<T>(string device, Func<string, CancellationToken, Task<T>> operation, TimeSpan timeout,
+        string? firstStep = null, Kind kind = Kind.Write, bool acceptLoss = false)
     {
         using var deadline = new CancellationTokenSource(timeout);
-        var request = new Dictionary<string, string>();
+        var stated = new Dictionary<string, object> { ["kind"] = kind.ToString(), ["accept_loss"] = acceptLoss };
+        var request = new Dictionary<string, object>(stated);
         if (!string.IsNullOrEmpty(firstStep))
         {
             request["first_step"] = firstStep;
@@ -54,7 +59,7 @@ internal sealed class Devices(HttpClient http, IReadOnlyList<Uri> nodes)
         while (true)
         {
             var step = await FollowAsync(device, request, deadline.Token);
-            request = new() { ["token"] = step.Token };
+            request = new(stated) { ["token"] = step.Token };
             if (step.Stop is { } stop)
             {
                 throw stop.Temporary || miss is null ? new TryLaterException(stop.Reason) : miss;
@@ -77,7 +82,7 @@ internal sealed class Devices(HttpClient http, IReadOnlyList<Uri> nodes)
     }
 
     /// <summary>Asks one node after another, until one answers.</summary>
-    private async Task<Step> FollowAsync(string device, Dictionary<string, string> request, CancellationToken deadline)
+    private async Task<Step> FollowAsync(string device, Dictionary<string, object> request, CancellationToken deadline)
     {
         while (true)
         {
@@ -96,7 +101,7 @@ internal sealed class Devices(HttpClient http, IReadOnlyList<Uri> nodes)
         }
     }
 
-    private async Task<Step> PostAsync(Uri url, Dictionary<string, string> request, CancellationToken limit)
+    private async Task<Step> PostAsync(Uri url, Dictionary<string, object> request, CancellationToken limit)
     {
         using var response = await http.PostAsJsonAsync(url, request, limit);
         if (response.IsSuccessStatusCode)
@@ -107,7 +112,9 @@ internal sealed class Devices(HttpClient http, IReadOnlyList<Uri> nodes)
         if (problem.Reason == "EPOCH_MISMATCH")
         {
             // The cluster was restored, so the loop starts again with a linearizable lookup.
-            request.Clear();
+            request.Remove("token");
+            request.Remove("observed");
+            request.Remove("first_step");
         }
         else if ((int)response.StatusCode is not (408 or 429 or 502 or 503 or 504))
         {

@@ -26,7 +26,7 @@ try
 {
     for (var call = 0; call < count; call++)
     {
-        Console.WriteLine(await devices.WithDeviceAsync(device, PingAsync, TimeSpan.FromSeconds(30), firstStep));
+        Console.WriteLine(await devices.WithDeviceAsync(device, PingAsync, TimeSpan.FromSeconds(30), firstStep, Kind.Method));
         await Task.Delay(TimeSpan.FromMilliseconds(100));
     }
     return 0;

@@ -62,6 +62,14 @@ const OUTAGE_GAP_MS = 10_000;
 const OUTAGE_ATTEMPT_MS = 1000;
 const PROBE_EVERY_MS = 2000;
 
+const KINDS = {
+  read: 'OPERATION_KIND_READ',
+  method: 'OPERATION_KIND_METHOD',
+  message: 'OPERATION_KIND_MESSAGE',
+  write: 'OPERATION_KIND_WRITE',
+} as const;
+
+export type Kind = keyof typeof KINDS;
 /** A step from a local lookup has only `call`. */
 type Step = Partial<FollowResponse__Output>;
 
@@ -209,14 +217,15 @@ export class Devices {
 
   /** Returns the device's hub and epoch. Rejects with a grpc.ServiceError if it has no hub. */
   async hubOf(deviceId: string): Promise<LookupResult__Output> {
-    const step = await this.ask({ device_id: deviceId }, performance.now() + DEADLINE_MS);
+    const step = await this.ask({ device_id: deviceId, kind: KINDS.read }, performance.now() + DEADLINE_MS);
     return step.call!;
   }
 
   /**
    * Runs an operation at the device's hub, and follows the device if it moves.
    * DeviceNotFound and DeviceOffline are final. Any other error of the operation passes through.
-   * `allowStale` keeps reads and methods working without a quorum. Never set it for a write.
+   * Unless `acceptLoss` is set, a write or a message waits while its hub could lose it.
+   * `allowStale` keeps reads and methods working without a quorum.
    * With `firstStep`, such as 'bounded:5s' or 'local', a replica may name the first hub. See docs/regions.md.
    * Omit it when you repeat a call that has failed, because the replica may name a dead hub.
    */
@@ -224,10 +233,13 @@ export class Devices {
     deviceId: string,
     operation: (hub: string) => Promise<T>,
     timeoutMs = DEADLINE_MS,
-    { allowStale = false, firstStep = '' } = {},
+    { kind = 'write' as Kind, acceptLoss = false, allowStale = false, firstStep = '' } = {},
   ): Promise<T> {
+    if (allowStale && kind !== 'read' && kind !== 'method') {
+      throw new TypeError(`allowStale could lose a ${kind}; use it only with the kind read or method`);
+    }
     const deadline = performance.now() + timeoutMs;
-    let request: FollowRequest = { device_id: deviceId };
+    let request: FollowRequest = { device_id: deviceId, kind: KINDS[kind], accept_loss: acceptLoss };
     if (firstStep) request.first_step = parseFirstStep(firstStep);
     let failure: Error | undefined;
     for (;;) {
@@ -309,7 +321,7 @@ async function main() {
   const devices = new Devices(endpoints, process.env.BERTH_PROTO ?? '../../../proto');
   for (const device of process.argv.slice(2)) {
     // A real operation would call the hub, for example to invoke a direct method.
-    console.log(device, await devices.withDevice(device, async (hub) => hub));
+    console.log(device, await devices.withDevice(device, async (hub) => hub, DEADLINE_MS, { kind: 'method' }));
   }
   await devices.close();
 }

@@ -30,7 +30,8 @@ async function answer(request: IncomingMessage): Promise<Answer> {
     return [response.status, result];
   }
 
-  return devices.withDevice(device, callHub, undefined, { firstStep: FIRST_STEP });
+  const kind = method === 'GET' ? 'read' : method === 'POST' ? 'method' : 'write';
+  return devices.withDevice(device, callHub, undefined, { kind, firstStep: FIRST_STEP });
 }
 
 function describe(error: unknown): Answer {

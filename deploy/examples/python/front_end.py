@@ -17,12 +17,12 @@ import sys
 import time
 from collections.abc import Callable
 from pathlib import Path
-from typing import TypeVar
+from typing import Literal, TypeVar
 
 import grpc
 from berth.v1 import follow_service_pb2 as follow
 from berth.v1 import lookup_service_pb2 as lookup
-from berth.v1.common_pb2 import Consistency
+from berth.v1.common_pb2 import Consistency, OperationKind
 from berth.v1.follow_service_pb2_grpc import FollowServiceStub
 from berth.v1.lookup_service_pb2_grpc import LookupServiceStub
 
@@ -69,6 +69,7 @@ OUTAGE_ATTEMPT_SECONDS = 1
 PROBE_EVERY_SECONDS = 2
 
 T = TypeVar("T")
+Kind = Literal["read", "method", "message", "write"]
 
 
 class DeviceNotFound(Exception):
@@ -203,7 +204,8 @@ class Devices:
 
     def hub_of(self, device_id: str) -> lookup.LookupResult:
         """Returns the device's hub and epoch. Raises grpc.RpcError if it has no hub."""
-        return self._ask(follow.FollowRequest(device_id=device_id), time.monotonic() + DEADLINE_SECONDS).call
+        request = follow.FollowRequest(device_id=device_id, kind="OPERATION_KIND_READ")
+        return self._ask(request, time.monotonic() + DEADLINE_SECONDS).call
 
     def with_device(
         self,
@@ -212,17 +214,23 @@ class Devices:
         timeout: float = DEADLINE_SECONDS,
         allow_stale: bool = False,
         first_step: str | None = None,
+        kind: Kind = "write",
+        accept_loss: bool = False,
     ) -> T:
         """Runs `operation(hub)` at the device's hub, and follows the device if it moves.
 
         DeviceNotFound and DeviceOffline are final. Any other error of the operation passes through.
-        `allow_stale` keeps reads and methods working without a quorum. Never set it for a write.
+        Unless `accept_loss` is set, a write or a message waits while its hub could lose it.
+        `allow_stale` keeps reads and methods working without a quorum.
         With `first_step`, such as "bounded:5s" or "local", a replica may name the first hub. See docs/regions.md.
         Omit it when you repeat a call that has failed, because the replica may name a dead hub.
         """
+        if allow_stale and kind not in ("read", "method"):
+            raise ValueError(f"allow_stale could lose a {kind}; use it only with the kind read or method")
         deadline = time.monotonic() + timeout
         consistency = parse_first_step(first_step) if first_step else None
-        request = follow.FollowRequest(device_id=device_id, first_step=consistency)
+        request = follow.FollowRequest(device_id=device_id, first_step=consistency, accept_loss=accept_loss)
+        request.kind = OperationKind.Value(f"OPERATION_KIND_{kind.upper()}")
         while True:
             step = self._ask(request, deadline, allow_stale)
             request = follow.FollowRequest(device_id=device_id, token=step.token)
@@ -286,7 +294,7 @@ if __name__ == "__main__":
         devices = Devices(os.environ.get("BERTH_ENDPOINTS", "127.0.0.1:7400").split(","))
         for device in sys.argv[1:]:
             # A real operation would call the hub, for example to invoke a direct method.
-            print(device, devices.with_device(device, lambda hub: hub))
+            print(device, devices.with_device(device, lambda hub: hub, kind="method"))
     except grpc.RpcError as error:
         sys.exit(f"{error.code().name}: {error.details()}")
     except (OSError, ValueError) as error:

@@ -33,7 +33,8 @@ class Handler(BaseHTTPRequestHandler):
                 raise DeviceOffline(text)
             return response.status, text
 
-        result: tuple[int, str] = devices.with_device(device, call_hub, **OPTIONS)
+        kind = "read" if self.command == "GET" else "method" if self.command == "POST" else "write"
+        result: tuple[int, str] = devices.with_device(device, call_hub, kind=kind, **OPTIONS)
         return result
 
     def do_GET(self) -> None:

@@ -165,7 +165,8 @@ async fn agent_follows_moves_and_serves_its_file_after_a_restart() {
     let (azure, mut cluster, _dir) = start_with_azure(binary(), 1).await;
     let flags = format!("--timeout 5s --cache-file {}", cluster.path("hubs").display());
     let agent = Service::start(&cluster, "agent", &flags).await;
-    let lookup = |agent: &Service, no| agent.get(&format!("/v1/lookup/{}?timeout_ms=5000", device(no)));
+    let lookup =
+        |agent: &Service, no| agent.get(&format!("/v1/lookup/{}?timeout_ms=5000&kind=read", device(no)));
     let not_found = |agent: &Service, at: &Value, only_reads: bool| {
         let failure = json!({ "code": 404_001 });
         agent.post(

@@ -1,7 +1,7 @@
 //! Without a quorum, a surviving replica does not hide DPS from the resolver's fallback.
 
 use berth_azure::id::DeviceId;
-use berth_client::v1::NegativeKind;
+use berth_client::v1::{NegativeKind, OperationKind};
 use berth_client::{Call, Client, DpsAccess, Options, ResolveError, Resolver, ResolverOptions, Source};
 use berth_tests::azure::{Azure, SCOPE, device};
 use berth_tests::process::{Cluster, ClusterOptions, eventually};
@@ -68,7 +68,8 @@ async fn dps_answers_after_the_hub_of_the_replica_has_missed() {
     azure.place_devices(vec![(device(MAPPED), HUBS[1].to_owned())]).await;
     let id = DeviceId::new(&device(MAPPED)).unwrap();
     let read = async |at: berth_client::Resolved| azure.hub(&at.hub).twin(&id).await.map(|_| at);
-    let at = resolver.with_device(id.as_str(), Call::default(), read).await.unwrap();
+    let call = Call { kind: OperationKind::Read, ..Call::default() };
+    let at = resolver.with_device(id.as_str(), call, read).await.unwrap();
     assert_eq!((at.hub.as_str(), at.source), (HUBS[1], Source::Dps));
 }
 

@@ -85,7 +85,7 @@ impl Region {
     }
 
     fn first_attempt(&self, no: u64) -> Value {
-        self.agent.get(&format!("/v1/lookup/{}?timeout_ms=30000", device(no))).1
+        self.agent.get(&format!("/v1/lookup/{}?timeout_ms=30000&kind=method", device(no))).1
     }
 
     fn call_gateway(&self, request: &str, headers: &str, body: &str) -> (u16, String) {
@@ -135,7 +135,7 @@ async fn bounded_first_steps_stop_writes_in_a_cut_off_region() {
     assert_eq!(region.write_twin(0, TIMEOUT), 503);
     assert_eq!(region.follow(0).0, 503);
     assert_eq!(region.call_method(0).0, 200, "methods keep their fallbacks");
-    assert_eq!(region.first_attempt(1)["hub"], HUBS[0], "the agent keeps its fallbacks");
+    assert_eq!(region.first_attempt(1)["hub"], HUBS[0], "so do methods through the agent");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -18,7 +18,7 @@ switch (args)
 {
     case [var device, "read"]:
         // Return the SDK's result unchanged, so that the client sees a null twin.
-        var twin = await berth.WithDeviceAsync(device, (at, limit) => Registry(at.Hub).GetTwinAsync(device, limit), onlyReads: true);
+        var twin = await berth.WithDeviceAsync(device, (at, limit) => Registry(at.Hub).GetTwinAsync(device, limit), kind: OperationKind.Read);
         Console.WriteLine(twin is null ? "not found" : $"ETag {twin.ETag}");
         return twin is null ? 1 : 0;
     case [var device, "update"]:
@@ -28,12 +28,14 @@ switch (args)
         return 0;
     case [var device, "method"]:
         var ping = new CloudToDeviceMethod("ping", TimeSpan.FromSeconds(10));
-        var result = await berth.WithDeviceAsync(device, (at, limit) => Service(at.Hub).InvokeDeviceMethodAsync(device, ping, limit));
+        var result = await berth.WithDeviceAsync(
+            device, (at, limit) => Service(at.Hub).InvokeDeviceMethodAsync(device, ping, limit), kind: OperationKind.Method);
         Console.WriteLine($"status {result.Status}");
         return 0;
     case [var device, "send"]:
         // The SDK reads a message's body only once, so each attempt needs a new message.
-        await berth.WithDeviceAsync(device, (at, _) => Service(at.Hub).SendAsync(device, new Message("hello"u8.ToArray())));
+        await berth.WithDeviceAsync(
+            device, (at, _) => Service(at.Hub).SendAsync(device, new Message("hello"u8.ToArray())), kind: OperationKind.Message);
         Console.WriteLine("sent");
         return 0;
     default:

@@ -25,10 +25,10 @@ public final class Service {
         System.setProperty("sun.net.http.retryPost", "false");
         var berth = new Berth();
         System.out.println(switch (arguments.length == 2 ? arguments[1] : "") {
-            case "read" -> "ETag " + berth.withDevice(arguments[0], Service::read, Berth.Option.ONLY_READS).getETag();
+            case "read" -> "ETag " + berth.withDevice(arguments[0], Service::read, Berth.Option.READ).getETag();
             case "update" -> "ETag " + berth.withDevice(arguments[0], Service::update).getETag();
-            case "method" -> "status " + berth.withDevice(arguments[0], Service::ping);
-            case "send" -> berth.withDevice(arguments[0], Service::send);
+            case "method" -> "status " + berth.withDevice(arguments[0], Service::ping, Berth.Option.METHOD);
+            case "send" -> berth.withDevice(arguments[0], Service::send, Berth.Option.MESSAGE);
             default -> throw new IllegalArgumentException("usage: Service.java DEVICE read|update|method|send");
         });
     }

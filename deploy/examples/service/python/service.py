@@ -33,7 +33,7 @@ logging.getLogger("berth_client").setLevel(logging.INFO)
 with Berth() as berth:
     match sys.argv[1:]:
         case [device, "read"]:
-            twin = berth.with_device(device, lambda at: registry(at.hub).get_twin(device), only_reads=True)
+            twin = berth.with_device(device, lambda at: registry(at.hub).get_twin(device), kind="read")
             print("ETag", twin.etag)
         case [device, "update"]:
             patch = Twin(tags={"checked": True})
@@ -41,7 +41,9 @@ with Berth() as berth:
             print("ETag", twin.etag)
         case [device, "method"]:
             ping = CloudToDeviceMethod(method_name="ping", response_timeout_in_seconds=10)
-            result = berth.with_device(device, lambda at: registry(at.hub).invoke_device_method(device, ping))
+            result = berth.with_device(
+                device, lambda at: registry(at.hub).invoke_device_method(device, ping), kind="method"
+            )
             print("status", result.status)
         case _:
             sys.exit("usage: service.py DEVICE read|update|method")

@@ -29,17 +29,17 @@ function client(hub: string): iothub.Client {
 const berth = new Berth({ logger: console });
 const [device, action] = process.argv.slice(2);
 if (action === 'read') {
-  const twin = await berth.withDevice(device, (at) => registry(at.hub).getTwin(device), { onlyReads: true });
+  const twin = await berth.withDevice(device, (at) => registry(at.hub).getTwin(device), { kind: 'read' });
   console.log('ETag', twin.responseBody.etag);
 } else if (action === 'update') {
   const twin = await berth.withDevice(device, (at) => registry(at.hub).updateTwin(device, { tags: { checked: true } }, '*'));
   console.log('ETag', twin.responseBody.etag);
 } else if (action === 'method') {
   const ping = { methodName: 'ping', responseTimeoutInSeconds: 10 };
-  const { result } = await berth.withDevice(device, (at) => client(at.hub).invokeDeviceMethod(device, ping));
+  const { result } = await berth.withDevice(device, (at) => client(at.hub).invokeDeviceMethod(device, ping), { kind: 'method' });
   console.log('status', result.status);
 } else if (action === 'send') {
-  await berth.withDevice(device, (at) => client(at.hub).send(device, 'hello'));
+  await berth.withDevice(device, (at) => client(at.hub).send(device, 'hello'), { kind: 'message' });
   console.log('sent');
 } else {
   console.error('usage: service.mjs DEVICE read|update|method|send');

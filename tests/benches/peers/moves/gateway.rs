@@ -6,7 +6,7 @@ use std::time::{Duration, SystemTime};
 
 use berth_client::Client;
 use berth_proto::v1::follow_response::Next;
-use berth_proto::v1::{FollowRequest, HubObservation};
+use berth_proto::v1::{FollowRequest, HubObservation, OperationKind};
 use tokio::time::{sleep, timeout};
 
 use super::SECOND;
@@ -65,6 +65,14 @@ pub enum HubFailure {
 }
 
 impl Operation {
+    fn kind(&self) -> OperationKind {
+        match self.request.0 {
+            "GET" => OperationKind::Read,
+            "POST" => OperationKind::Method,
+            _ => OperationKind::Write,
+        }
+    }
+
     pub async fn send(&self, service: &Service, host: &str) -> Result<(), HubFailure> {
         let (method, suffix, body) = self.request;
         let path = format!("twins/{}{suffix}?api-version=2021-04-12", device_id(self.device));
@@ -130,7 +138,8 @@ impl Gateway {
 
 /// The loop of the gRPC guide. Like the cache, it tries again a second after a hub's 429 or 503.
 async fn follow(client: &Client, azure: &Service, operation: &Operation) -> Result<(), String> {
-    let first = FollowRequest { device_id: device_id(operation.device), ..Default::default() };
+    let kind = operation.kind().into();
+    let first = FollowRequest { device_id: device_id(operation.device), kind, ..Default::default() };
     let mut request = first.clone();
     loop {
         let Ok(step) = client.follow(request.clone()).await else {

@@ -115,6 +115,7 @@ async fn follow(channel: &Channel, device: &str, first_step: FirstStep) -> Strin
     let request = v1::FollowRequest {
         device_id: device.to_owned(),
         first_step: first_step.consistency(),
+        kind: v1::OperationKind::Read.into(),
         ..Default::default()
     };
     let step: v1::FollowResponse =
@@ -127,7 +128,7 @@ async fn follow(channel: &Channel, device: &str, first_step: FirstStep) -> Strin
 
 /// Sends the lookup that starts a client's `with_device`.
 async fn ask_agent(agent: &Service, device: &str) -> String {
-    let path = format!("v1/lookup/{device}?timeout_ms=30000");
+    let path = format!("v1/lookup/{device}?timeout_ms=30000&kind=read");
     let (status, found) = agent.send("GET", "localhost", &path, "").await;
     assert_eq!(status, 200, "{device}: {found}");
     found["hub"].as_str().unwrap().to_owned()
