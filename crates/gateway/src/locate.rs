@@ -6,7 +6,7 @@ use berth_azure::hub::API_VERSION;
 use berth_azure::id::DeviceId;
 use berth_azure::{AzureError, Relay};
 use berth_client::v1::{DriftClass, GetRequest, GetResponse, NegativeKind, get_request};
-use berth_client::{ApiError, HubFailure as _, HubFailureKind, NoHub, Resolved, hub_backoff};
+use berth_client::{HubFailure as _, HubFailureKind, NoHub, Resolved, hub_backoff};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use futures_util::{FutureExt as _, StreamExt as _, TryStreamExt as _, stream};
@@ -274,7 +274,7 @@ impl Proxy {
         let request = GetRequest { device, ..Default::default() };
         let client = self.resolver.client().with_deadline(deadline.saturating_duration_since(Instant::now()));
         let found = match client.get(request).await {
-            Err(error) if matches!(error.api_error(), Some(ApiError::NoHub { .. })) => return Ok(None),
+            Err(error) if error.is_not_found() => return Ok(None),
             result => result.map_err(|error| self.directory_unavailable(&error))?,
         };
         let hub = found.mapping.as_ref().map(|mapping| mapping.hub.clone()).filter(|hub| !hub.is_empty());
