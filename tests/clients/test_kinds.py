@@ -4,7 +4,7 @@ import re
 import unittest
 from typing import Any
 
-from tests.sdk.scenarios.cluster import HUB_A, HUB_B, create_identity
+from tests.sdk.scenarios.cluster import HUB_A, HUB_B, create_identity, wait_until
 
 from .apps import LANGUAGES, Call, ask_confirmed, expect_all, outcome
 from .cluster import Scenario, berth, create_devices, nodes
@@ -57,7 +57,9 @@ class Doubt(Scenario):
         super().setUp()
         [self.device] = create_devices(1)
         create_identity(HUB_B, self.device)
-        berth("device", "move", self.device, "--to", HUB_B)
+        berth("migrate", "create", self.device, f"--to={HUB_B}", "--automatic", "--cut-over")
+        wait_until("lookups switch", lambda: berth("lookup", self.device)["hub"] == HUB_B)
+        expect_all("lookup", {"hub": HUB_B}, device=self.device)
 
     def test_lookups_show_the_doubt(self) -> None:
         expect_all("lookup", {"hub": HUB_B, "doubt": "SWITCHED"}, device=self.device)

@@ -38,6 +38,7 @@ const TEXT: &str = "text/plain; charset=utf-8";
 const OPENMETRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 const BODY_TIMEOUT: Duration = Duration::from_secs(30);
 pub(crate) const RESPONSE_TIME_MAX: Duration = Duration::from_millis(250);
+const HELD_RESERVE_MAX: Duration = Duration::from_secs(1);
 const HELD_RETRY_AFTER: Duration = Duration::from_secs(5);
 /// The memory of a batch's row and its JSON, apart from the copies of its ID.
 const ROW_BYTES: usize = 512;
@@ -156,8 +157,10 @@ async fn lookup(agent: &Agent, request: &Request<Incoming>) -> Answer {
     Ok(respond_with_attempt(&attempt.map_err(errors::for_resolution)?, Duration::ZERO))
 }
 
+/// Ends early, so that a slow app gets the cause instead of blaming the agent, and a write that passes has time to run.
 async fn hold(agent: &Agent, attempt: Attempt, deadline: Instant) -> Result<Attempt, ResolveError> {
-    agent.resolver.hold(attempt, deadline, |_| ready(true)).await
+    let reserve = (deadline.saturating_duration_since(Instant::now()) / 5).min(HELD_RESERVE_MAX);
+    agent.resolver.hold(attempt, deadline - reserve, |_| ready(true)).await
 }
 
 async fn batch(agent: &Agent, caller: &str, request: Request<Incoming>) -> Answer {
