@@ -1,8 +1,10 @@
 //! The gateway, which serves several emulated hubs under one host name.
 
+mod copies;
 mod entra;
 mod faults;
 mod feedback;
+mod holds;
 mod hosts;
 mod isolation;
 mod keys;

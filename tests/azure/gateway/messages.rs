@@ -40,17 +40,17 @@ async fn connect_with(gateway: &Gateway, token: &str) -> Result<Client, ClientEr
     Client::connect(stream, HOST, token).await
 }
 
-async fn connect(gateway: &Gateway) -> Client {
+pub(super) async fn connect(gateway: &Gateway) -> Client {
     connect_with(gateway, &token("owner", KEY, 3_600)).await.unwrap()
 }
 
 /// Starts a send immediately, so messages leave in the order of the calls.
-fn send(app: &Client, device: &str, body: impl ToString) -> BoxFuture<'static, SendResult> {
+pub(super) fn send(app: &Client, device: &str, body: impl ToString) -> BoxFuture<'static, SendResult> {
     app.send(Message::new(body.to_string()).with_to(&Address::device(device)), WAIT_MAX)
 }
 
 #[track_caller]
-fn assert_rejected(result: SendResult, expected: Condition, text: &str) {
+pub(super) fn assert_rejected(result: SendResult, expected: Condition, text: &str) {
     let Err(SendError::Rejected(Refusal { condition, description })) = result else {
         panic!("expected {expected:?}, got {result:?}");
     };
@@ -58,7 +58,7 @@ fn assert_rejected(result: SendResult, expected: Condition, text: &str) {
 }
 
 /// Returns every message that any hub has queued, in order.
-fn queued(azure: &RunningEmulator) -> Vec<MessageRecord> {
+pub(super) fn queued(azure: &RunningEmulator) -> Vec<MessageRecord> {
     azure.messages().into_iter().filter(|record| record.event == MessageEvent::Queued).collect()
 }
 
@@ -72,7 +72,7 @@ fn metric(gateway: &Gateway, name: &str) -> u64 {
     text.lines().find_map(|line| line.strip_prefix(&prefix)).map_or(0, |value| value.parse().unwrap())
 }
 
-async fn wait_until(state: &str, mut is_reached: impl AsyncFnMut() -> bool) {
+pub(super) async fn wait_until(state: &str, mut is_reached: impl AsyncFnMut() -> bool) {
     let start = Instant::now();
     while !is_reached().await {
         assert!(start.elapsed() < WAIT_MAX, "timed out waiting until {state}");

@@ -60,7 +60,8 @@ async fn register_all(bed: &AzureBed, hub: &str) {
 /// mapping would queue these messages there.
 async fn send_before_arrival(bed: &AzureBed, sender: &mut NumberedSender, hub: &'static [&'static str; 1]) {
     wait_until("the mappings flip", async || bed.mapping("d-000000").await.hub == hub[0]).await;
-    let not_found = || bed.azure.calls().get(&(SEND, 404)).copied();
+    // The leader holds the messages, and reads their twins.
+    let not_found = || bed.azure.calls().get(&("hub.twin.get", 404)).copied();
     let before = not_found();
     let sends = sender.start(hub);
     wait_until("the new hub reports a missing device", async || not_found() > before).await;
