@@ -20,6 +20,7 @@ pub mod risks;
 mod steps;
 mod without_dps;
 pub mod world;
+mod writes;
 
 use berth_tests::seeds::{Model, catch, check_kept, check_random, run_all};
 use clap::ValueEnum;
@@ -28,6 +29,7 @@ use proptest::strategy::ValueTree;
 use self::case::{Case, Kind};
 use self::checks::Invariant;
 use self::world::{Fleet, Report};
+use crate::ledger::Tally;
 
 #[test]
 fn random_cases_keep_the_invariants() {
@@ -107,8 +109,9 @@ impl Model for Case {
         let (refusals, commands) = count_refusals(reports);
         let events = if let [report] = reports { report.to_string() } else { String::new() };
         let successes = count_successes(reports);
+        let writes = Tally::summarize(reports.iter().map(|report| &report.writes));
         format!(
-            "{events}{refusals} of {commands} commands were refused. Cases in which each kind of step succeeded:\n{successes:?}"
+            "{events}{writes}\n{refusals} of {commands} commands were refused. Cases in which each kind of step succeeded:\n{successes:?}"
         )
     }
 

@@ -17,6 +17,7 @@ mod gateway;
 mod hook;
 mod hub_names;
 mod journeys;
+mod ledger;
 mod moves;
 mod reports;
 #[cfg(debug_assertions)]

@@ -24,7 +24,7 @@ use super::record::{Invariant, Record};
 use crate::app::{Answer, Operation};
 use crate::bed::device;
 
-static HUBS: LazyLock<Vec<String>> = LazyLock::new(load::hubs);
+pub static HUBS: LazyLock<Vec<String>> = LazyLock::new(load::hubs);
 
 /// The deadline of a call.
 pub const PROMPT: Duration = Duration::from_secs(10);
@@ -149,7 +149,8 @@ impl App {
                 self.hubs[at.hub.as_str()].attempts(1).invoke(&device(id), &MethodCall::new("ping")).await
             }
         };
-        match resolver.with_device(id, Call { deadline: PROMPT, ..Call::default() }, invoke).await {
+        let call = Call { deadline: PROMPT, kind: v1::OperationKind::Method, ..Call::default() };
+        match resolver.with_device(id, call, invoke).await {
             Ok(_) => Answer::Success,
             Err(DeviceError::Unresolved(ResolveError::NoHub(no_hub)))
                 if no_hub.confirmed && no_hub.kind != v1::NegativeKind::Enrolling =>

@@ -111,6 +111,10 @@ pub enum Trait {
     Wanders,
     /// The last fault that breaks one node lasts until all migrations have ended.
     Lasting,
+    /// A third app writes twins and sends messages.
+    Writes,
+    /// The hubs show connections and activity five minutes late.
+    LateHubs,
 }
 
 const TRAIT_CHANCES: [(Trait, f64); 10] = [
@@ -239,6 +243,8 @@ impl Case {
         let mut case = Self { seed, traits, steps };
         case.aim(random);
         case.interrupt_disconnect(random);
+        case.traits.push(Trait::Writes);
+        case.traits.extend(random.random_bool(0.3).then_some(Trait::LateHubs));
         case
     }
 

@@ -22,6 +22,7 @@ use super::faults::Fault;
 use super::record::{Invariant, Record};
 use super::relays::ArmRelay;
 use super::wire::Wire;
+use crate::ledger::Ledger;
 
 pub const NODES: [IpAddr; 3] = [ip(1), ip(2), ip(3)];
 /// With regions, each app is beside the node of the same index.
@@ -58,7 +59,8 @@ pub struct Sim {
     pub is_busy: watch::Sender<bool>,
     /// The operator's commands that have not ended hold a clone.
     pub commands: Arc<()>,
-    nodes: Arc<Mutex<[Weak<Node>; 3]>>,
+    pub ledger: Arc<Ledger>,
+    pub nodes: Arc<Mutex<[Weak<Node>; 3]>>,
     azure_settings: String,
     pub arm_relay: ArmRelay,
     dir: TempDir,
@@ -88,6 +90,7 @@ impl Sim {
             faults: Vec::new(),
             is_busy: watch::Sender::new(true),
             commands: Arc::default(),
+            ledger: Arc::default(),
             nodes: Arc::default(),
             dir,
         };
@@ -97,6 +100,7 @@ impl Sim {
         sim.start_chores();
         sim.start_callers();
         sim.start_apps();
+        sim.start_twin_writer(&case.steps);
         sim
     }
 

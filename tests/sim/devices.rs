@@ -56,6 +56,7 @@ pub async fn start_azure(traits: Vec<Trait>) -> Azure {
     // A hub's queue outlasts the fault `throttle`. One S1 unit would then create an identity a minute.
     let emulator =
         emulator.edit(|config| config.hubs.iter_mut().for_each(|hub| (hub.tier, hub.units) = (Tier::S3, 2)));
+    let emulator = emulator.edit(|config| config.switches.late_presence = traits.contains(&Trait::LateHubs));
     let azure = Azure::start_with(emulator.late_writes().quick_polls().devices(fleet)).await;
     azure.wait_until(|status| status["hubs"][0]["connected"] == AWAKE.len()).await;
     let asleep = ("sim-", FLEET_HUBS.start, AWAKE.len() as u32, ASLEEP.len() as u32);

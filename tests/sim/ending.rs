@@ -48,6 +48,7 @@ impl Sim {
         let reachable = self.check_end_state(&migrations);
         self.check_answers(&reachable);
         self.check_lookups(&reachable);
+        self.check_writes();
         self.check_replicas();
         self.check_watcher(&migrations);
     }

@@ -19,6 +19,7 @@ mod record;
 mod relays;
 mod watcher;
 mod wire;
+mod writers;
 
 use berth_tests::final_check::FinalCheck;
 use berth_tests::seeds::{Model, catch, check_kept, check_random, run_all};
@@ -26,6 +27,7 @@ use berth_tests::seeds::{Model, catch, check_kept, check_random, run_all};
 use self::case::Case;
 use self::cluster::Sim;
 use self::record::{Invariant, Record, Report};
+use crate::ledger::Tally;
 
 #[test]
 fn random_cases_keep_the_invariants() {
@@ -112,7 +114,12 @@ impl Model for Case {
             seeds.iter().zip(reports).map(|(seed, report)| format!("\nseed {seed}: {}", report.summary));
         let caveat =
             if berth_sim::IS_DETERMINISTIC { "" } else { "\nRUSTFLAGS is set, so a case may not repeat." };
-        format!("{}\ncases in each state: {:?}{caveat}", String::from_iter(lines), coverage::count(reports))
+        let writes = Tally::summarize(reports.iter().map(|report| &report.writes));
+        format!(
+            "{}\n{writes}\ncases in each state: {:?}{caveat}",
+            String::from_iter(lines),
+            coverage::count(reports)
+        )
     }
 
     fn check_coverage(reports: &[Report]) {

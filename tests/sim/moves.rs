@@ -17,6 +17,7 @@ use super::cluster::{AZURE, OPERATOR, Sim};
 use super::coverage::State;
 use super::devices::{AWAKE, FLEET_HUBS, GROUP, WANDERER};
 use super::record::Invariant;
+use crate::ledger::Event;
 use crate::moves::traffic_manager::blue_to_green;
 
 pub const NUDGE: &str = "reprovision";
@@ -51,6 +52,7 @@ impl Sim {
         }
         if step.kind == Kind::LoseHub {
             self.start_outage(source, step);
+            self.ledger.note(&Event::HubLost(hub_name(source)));
         }
         self.record.log(&command);
         let (started, states) = (self.world.now(), self.states_of(step));

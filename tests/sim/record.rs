@@ -17,6 +17,7 @@ use super::case::Kind;
 use super::coverage::State;
 use super::mappings::Mappings;
 use super::watcher::Mirror;
+use crate::ledger::Tally;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Invariant {
@@ -54,6 +55,8 @@ pub enum Invariant {
     EndpointsAgree,
     /// In the end, each app reaches each device.
     CallsSucceed,
+    /// In the end, each acknowledged twin write and message has reached its device, or is at its hub.
+    WritesArrive,
     /// In the end, the replicas have one digest, and their counters equal a recount.
     ReplicasAreEqual,
     /// No node stops, no task panics, and no call ends with an unexpected error.
@@ -80,6 +83,7 @@ pub struct Observations {
     pub reached: BTreeSet<State>,
     pub mappings: Mappings,
     pub mirror: Mirror,
+    pub writes: Tally,
     /// The node that led last.
     pub leader: usize,
     /// The first one.
@@ -95,6 +99,7 @@ pub struct Report {
     pub history: u64,
     pub effective: BTreeSet<Kind>,
     pub reached: BTreeSet<State>,
+    pub writes: Tally,
     pub violation: Option<Invariant>,
     events: Vec<String>,
 }
@@ -152,7 +157,9 @@ impl Record {
             history::HistorySummary::default()
         });
         let seen = std::mem::take(&mut *self.lock());
-        let Observations { now, ops, events, answers, headlines, effective, reached, violation, .. } = seen;
+        let Observations {
+            now, ops, events, answers, headlines, effective, reached, writes, violation, ..
+        } = seen;
         let history = xxh3_64(format!("{events:?} {ops:?} {answers:?}").as_bytes());
         let outcome = match violation {
             Some(invariant) => format!("VIOLATED {invariant:?}"),
@@ -165,7 +172,7 @@ impl Record {
         };
         let summary =
             format!("{}; {outcome} in {} s; history {history:016x}", headlines.join(", "), now.as_secs());
-        Report { summary, history, effective, reached, violation, events }
+        Report { summary, history, effective, reached, writes, violation, events }
     }
 }
 

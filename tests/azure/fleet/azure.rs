@@ -8,6 +8,7 @@ use berth_emulator::{Clock as _, Command, Config};
 
 use super::case::Trait;
 use super::world::{Device, Fleet, attestation};
+use super::writes::SHY;
 use crate::bed::{DPS, HUBS, SECOND_DPS};
 
 pub fn configure(config: &mut Config, traits: &[Trait]) {
@@ -17,6 +18,8 @@ pub fn configure(config: &mut Config, traits: &[Trait]) {
     if traits.contains(&Trait::CallsEarly) {
         config.dps.iter_mut().for_each(|dps| dps.assigning_ms = 1_000);
     }
+    config.switches.late_presence = traits.contains(&Trait::LateHubs);
+    config.switches.https_devices.extend(traits.contains(&Trait::UsesHttps).then(|| SHY.to_owned()));
     config.switches.hub_outage_code =
         match (traits.contains(&Trait::FailsOver), traits.contains(&Trait::Vanishes)) {
             (false, false) => 503_001,

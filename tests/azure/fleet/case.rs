@@ -57,7 +57,7 @@ const COMMON: [Kind; 6] =
     [Kind::Move, Kind::Move, Kind::Register, Kind::Register, Kind::Register, Kind::TimePasses];
 
 /// A way in which a case differs from the default.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, ValueEnum)]
 pub enum Trait {
     /// The devices belong to a group, instead of having individual enrollments.
     Group,
@@ -112,6 +112,14 @@ pub enum Trait {
     SpendsBudgets,
     /// The app whose answers are checked uses the gateway instead of `Follow`.
     UsesGateway,
+    /// After each step, apps write to all devices through each way in.
+    Writes,
+    /// The hubs show connections and activity five minutes late.
+    LateHubs,
+    /// The second device shows no connection.
+    UsesHttps,
+    /// The second device disconnects before those writes, until it registers.
+    Dozes,
 }
 
 impl Trait {
@@ -119,6 +127,8 @@ impl Trait {
         match self {
             Self::StaysClosed | Self::Sleeps | Self::NoHook | Self::SecondScope | Self::SmallPages => 0.5,
             Self::Group | Self::CallsEarly | Self::WithoutDps => 0.45,
+            Self::Writes => 0.75,
+            Self::Dozes => 0.5,
             Self::NeverMoves => 0.08,
             _ => 0.25,
         }
@@ -159,7 +169,10 @@ pub fn generate(seed: u64) -> impl ValueTree<Value = Case> {
     let traits = Trait::value_variants()
         .iter()
         .map(|name| (Just(*name), proptest::bool::weighted(name.probability())));
-    let case = (steps, Vec::from_iter(traits), half).prop_map(|(steps, traits, mut kinds)| {
+    // The traits of writes are drawn last, because `.ci/break-it` relies on the other parts of its seeds.
+    let (traits, last): (Vec<_>, Vec<_>) = traits.partition(|(name, _)| name.0 < Trait::Writes);
+    let case = (steps, traits, half, last).prop_map(|(steps, mut traits, mut kinds, last)| {
+        traits.extend(last);
         kinds.extend(COMMON);
         let step = |(kind, device, hub, variant): (Index, _, _, _)| Step {
             kind: *kind.get(&kinds),

@@ -43,6 +43,8 @@ pub enum Invariant {
     CopiesMoveNothing,
     /// A twin value is lost only after a warning about twins.
     TwinsSurvive,
+    /// Each acknowledged twin write and message has reached its device, or is at its hub. `ledger` has the exceptions.
+    WritesArrive,
     /// The commands that `migrate status` prints end every migration, and leave no working device that keeps restarting.
     MigrationsEnd,
     /// After a power cut, every device registers at the hub that the directory stores.
@@ -200,12 +202,9 @@ impl Fleet {
         for written in self.devices {
             let (Some(hub), Some(value)) = (written.hub, written.twin) else { continue };
             let Ok(twin) = self.bed.hubs[hub].twin(&device(written.id)).await else { continue };
-            let stored = &serde_json::to_value(twin).unwrap()["properties"]["desired"]["value"];
-            if *stored != value && !self.is_exempt(Invariant::TwinsSurvive, written).await {
-                self.violate(
-                    Invariant::TwinsSurvive,
-                    format!("the twin of {} has {stored}, not {value}", written.id),
-                );
+            let stored = &serde_json::to_value(twin).unwrap()["properties"]["desired"][format!("w{value}")];
+            if stored.is_null() && !self.is_exempt(Invariant::TwinsSurvive, written).await {
+                self.violate(Invariant::TwinsSurvive, format!("the twin of {} lacks w{value}", written.id));
             }
         }
     }

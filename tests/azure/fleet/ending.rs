@@ -27,8 +27,11 @@ impl Fleet {
         if self.has(Trait::Regrets) {
             self.roll_back_all().await;
         }
+        self.wake().await;
         self.check_moves().await;
         self.sweep().await;
+        self.write_all().await;
+        self.wake().await;
         self.end_migrations().await;
         self.check_markers().await;
         self.check_moves().await;
@@ -41,6 +44,7 @@ impl Fleet {
         self.call_and_sweep().await;
         self.check_lookups(false).await;
         self.check_leftovers(has_registered).await;
+        self.check_writes();
     }
 
     /// Ends the outages and reopens offline hubs. In half of the cases, it also lifts the cordons and limits.
@@ -89,6 +93,7 @@ impl Fleet {
                 self.register(index).await;
             }
             self.berth(&format!("migrate rollback {}", migration.name)).await;
+            self.write_all().await;
         }
         self.pass(120).await;
         self.follow_nudges().await;

@@ -96,6 +96,7 @@ fn exemptions(invariant: Invariant) -> &'static [Exemption] {
         | Invariant::MarkersAreReleased
         | Invariant::SecondIdentitiesAreSpare
         | Invariant::CopiesMoveNothing
+        | Invariant::WritesArrive
         | Invariant::NothingRemains
         | Invariant::NothingFails => &[],
     }
@@ -228,7 +229,7 @@ impl Fleet {
         }
     }
 
-    async fn is_listed(&self, device: Device) -> bool {
+    pub async fn is_listed(&self, device: Device) -> bool {
         self.drifts().await.iter().any(|drift| drift.device_id == device.id && !drift.second_identity)
     }
 

@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 
 use berth_azure::IfMatch;
 use berth_azure::dps::{IndividualEnrollment, ProvisioningStatus};
-use berth_azure::hub::{DeviceStatus, TwinChange};
+use berth_azure::hub::DeviceStatus;
 use berth_azure::id::{HostName, RegistrationId};
 use berth_client::v1::{self, MigrationVerb as Verb};
 use berth_emulator::{Clock as _, Command};
@@ -12,8 +12,10 @@ use serde_json::json;
 
 use super::case::{DEVICES, HUB_COUNT, Kind, Step, Trait};
 use super::without_dps::PUMP;
-use super::world::{ACTOR, APP_CALL, Device, Fleet, attestation};
+use super::world::{ACTOR, Device, Fleet, attestation};
 use crate::bed::{HUBS, SCOPE, device, fail};
+use crate::ledger::Event;
+use crate::ledger::apps::{Outcome, Payload, Way};
 
 const NUDGES: [&str; 4] = ["", "", "--nudge reprovision", "--disconnect 60s"];
 const COMPLETE: (Verb, &str) = (Verb::Complete, "complete --stragglers 5");
@@ -40,6 +42,7 @@ impl Fleet {
             if !is_hasty {
                 self.pass(6).await;
             }
+            self.write_all().await;
             if self.has(Trait::FollowsNudges) && self.count_nudges() > nudges {
                 self.follow_nudges().await;
             }
@@ -315,6 +318,7 @@ impl Fleet {
             .await
             .ok()?;
         self.log(format!("{} is retired", retired.id));
+        self.ledger.note(&Event::IdentityDeleted(retired.id));
         self.devices[step.device] = Device { is_boxed: true, twin: None, ..retired };
         let id = RegistrationId::new(retired.id).unwrap();
         if step.pick(&[false, true])? {
@@ -356,6 +360,9 @@ impl Fleet {
         enrollment.reprovision_policy = self.policy();
         self.dps(after).attempts(1).put_enrollment(&enrollment, &IfMatch::Absent).await.ok()?;
         self.log(format!("{} is enrolled at {hub} in scope {}", before.id, after.scope()));
+        if after.scope() != before.scope() {
+            self.ledger.note(&Event::ScopeChanged(before.id));
+        }
         self.devices[step.device] = Device { is_in_group: false, must_stay: false, ..after };
         if let Some(hub) = before.hub {
             let _ = self
@@ -378,6 +385,7 @@ impl Fleet {
         self.log(format!("{:?} {id} at {hub}", step.kind));
         if step.kind == Kind::Delete {
             self.devices.iter_mut().find(|device| device.id == id)?.twin = None;
+            self.ledger.note(&Event::IdentityDeleted(id));
             return service.delete_identity(&device(id), &IfMatch::Any).await.ok();
         }
         (identity.status, identity.status_reason) = match step.kind {
@@ -390,14 +398,12 @@ impl Fleet {
     }
 
     async fn write_twin(&mut self, step: Step) -> Option<()> {
-        let id = self.devices[step.device].id;
-        let value = self.report.events.len();
-        self.log(format!("an app writes {value} to the twin of {id}"));
-        let change = TwinChange { desired: Some(json!({ "value": value })), tags: None };
-        let patch = async |at: berth_client::Resolved| {
-            self.bed.hubs[at.hub.as_str()].attempts(1).patch_twin(&device(id), &change, &IfMatch::Any).await
-        };
-        let is_written = self.app.with_device(id, APP_CALL, patch).await.is_ok();
+        let (value, outcome) = self.write(self.devices[step.device], Way::Resolver, Payload::Twin).await;
+        self.log(format!(
+            "an app writes w{value} to the twin of {}: {outcome:?}",
+            self.devices[step.device].id
+        ));
+        let is_written = outcome == Outcome::Acknowledged;
         // A failed write may have been applied, so the value is then unknown.
         // A leftover identity accepts writes, so no app can notice that a change of scope or an operator has misled it.
         let written = self.devices[step.device];

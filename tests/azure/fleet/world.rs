@@ -18,9 +18,12 @@ use super::answers::GatewayApp;
 use super::case::{DEVICES, HUB_COUNT, Kind, Trait};
 use super::checks::Invariant;
 use super::without_dps::PUMP;
+use super::writes::SHY;
 use crate::bed::{
     AzureBed, DPS, HOOK_SECRET, HUBS, SCOPE, SECOND_DPS, SECOND_SCOPE, device, realistic_emulator,
 };
+use crate::ledger::apps::Apps;
+use crate::ledger::{Event, Ledger, Tally, counts_losses};
 use crate::{KEY, OTHER_KEY};
 
 pub const ACTOR: &str = "operator";
@@ -47,6 +50,10 @@ pub struct Fleet {
     pub app: Resolver,
     /// It starts at its first call.
     pub gateway: Option<GatewayApp>,
+    pub writers: Apps,
+    pub ledger: Ledger,
+    /// [`SHY`] does not connect.
+    pub is_dozing: bool,
     traits: Vec<Trait>,
     pub devices: [Device; DEVICES],
     /// The device without DPS.
@@ -75,7 +82,7 @@ pub struct Device {
     pub id: &'static str,
     /// The hub that DPS assigned last.
     pub hub: Option<&'static str>,
-    /// The last value that an app wrote to its twin.
+    /// The number of the last write of the step `WriteTwin`.
     pub twin: Option<usize>,
     /// Berth stored its revocation before it was redirected.
     pub must_stay: bool,
@@ -125,6 +132,7 @@ pub struct Report {
     pub succeeded: BTreeSet<Kind>,
     pub commands: usize,
     pub refusals: usize,
+    pub writes: Tally,
 }
 
 impl fmt::Display for Report {
@@ -145,8 +153,12 @@ impl Fleet {
             .quota_factor(QUOTA_FACTOR)
             .edit(|config| super::azure::configure(config, traits));
         let bed = AzureBed::real_time(emulator.edit(edit), QUOTA_FACTOR).await;
+        bed.azure.record_deliveries();
         let mut fleet = Self {
             app: resolver(&bed),
+            writers: Apps::new(&bed, counts_losses()),
+            ledger: Ledger::default(),
+            is_dozing: false,
             bed,
             traits: traits.to_vec(),
             devices: ["m0", "m1", "m2", "m3"].map(|id| Device {
@@ -315,6 +327,7 @@ impl Fleet {
         if before.is_boxed || before.is_scrapped {
             return false;
         }
+        self.is_dozing &= before.id != SHY;
         self.check_outcomes().await;
         self.absent_mappings[index] = None;
         let mapping = self.stored(before).await;
@@ -372,7 +385,7 @@ impl Fleet {
     /// Connects each device that its hub admits.
     pub async fn connect_all(&self) {
         for Device { id, hub, .. } in self.all_devices() {
-            let Some(hub) = hub else { continue };
+            let Some(hub) = hub.filter(|_| !(self.is_dozing && id == SHY)) else { continue };
             let _ =
                 self.bed.azure.command(Command::Connect { hub: hub.to_owned(), device: id.to_owned() }).await;
         }
@@ -472,6 +485,12 @@ impl Fleet {
         if TWIN_WARNINGS.iter().any(|warning| output.contains(warning)) {
             self.excuse_twins(line).await;
         }
+        if code == 0
+            && line.contains("--source-lost")
+            && let Some(source) = line.strip_prefix("evacuate ").and_then(|rest| rest.split(' ').next())
+        {
+            self.ledger.note(&Event::HubLost(source.to_owned()));
+        }
         if output.contains("internal error") {
             self.violate(Invariant::NothingFails, &output);
         }
@@ -554,7 +573,13 @@ impl Fleet {
 
     pub async fn restart(self) -> Self {
         let bed = self.bed.crash().await;
-        let fleet = Self { app: resolver(&bed), gateway: None, bed, ..self };
+        let fleet = Self {
+            app: resolver(&bed),
+            writers: Apps::new(&bed, counts_losses()),
+            gateway: None,
+            bed,
+            ..self
+        };
         fleet.use_hook().await;
         fleet
     }

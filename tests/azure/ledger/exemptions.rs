@@ -1,0 +1,146 @@
+//! Every case in which an acknowledged write may be lost, and the facts that decide it. None asks for Berth's doubt.
+
+use berth_core::migration::Phase;
+use berth_core::{EvidenceSource, HubNo};
+use berth_emulator::RunningEmulator;
+use berth_store::machine::Snapshot;
+
+use super::Entry;
+use super::apps::Payload;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Exemption {
+    /// The test deleted the identity in use after the write. One hub behaves the same.
+    Deleted,
+    /// Opt-in: the write was in the device's twin, which its reprovisioning policy resets.
+    ResetPolicy,
+    /// Opt-in: an operator or the rule `enforce` has mapped the device to a copy.
+    ChosenCopy,
+    /// Opt-in: the mapping has no DPS, and a migration has moved it.
+    MoveWithoutDps,
+    /// Opt-in: the operator has completed an evacuation from a lost source, and the write went to its target.
+    CompletedEvacuation,
+    /// Inherent: the write was at the device's hub, which was then evacuated as lost.
+    LostHub,
+    /// Inherent: the write was at the device's hub, and another tool then took the device to another DPS instance.
+    OtherTool,
+    /// The device has left without a migration, and no check has found that.
+    UnfoundLeftover,
+    /// In a rollback, the source still showed a connection that had ended.
+    LateConnected,
+    /// The message was queued at the device's hub, and the device then left. A rollback's source does not count.
+    MovingQueue,
+}
+
+/// Something that a test does to the writes so far.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Event {
+    HubLost(String),
+    IdentityDeleted(&'static str),
+    ScopeChanged(&'static str),
+}
+
+/// Whether a device or its mapping has changed without a migration.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum Stray {
+    #[default]
+    No,
+    Unlisted,
+    /// The drift list has the device.
+    Listed,
+}
+
+/// The facts about one device at one time.
+#[derive(Debug, Clone, Default)]
+pub struct Moment {
+    /// The hub that the device uses.
+    pub home: Option<String>,
+    pub stray: Stray,
+    pub resets_twin: bool,
+    pub is_enforced: bool,
+    /// The hubs that show a connection which has ended.
+    late_hubs: Vec<String>,
+    /// The source of the rollback that has redirected the device, while lookups name that source.
+    rollback_source: Option<String>,
+    /// The mapped hub, if a completed evacuation from a lost source has the device.
+    standby: Option<String>,
+    pub is_set_by_operator: bool,
+    is_marked: bool,
+    is_moved_without_dps: bool,
+}
+
+impl Moment {
+    pub fn observe(azure: &RunningEmulator, snapshot: &Snapshot, device: &str) -> Self {
+        let late_hubs = azure.device(device).into_iter().filter(|at| at.shows_connected && !at.is_connected);
+        let late_hubs = late_hubs.map(|at| at.hub).collect();
+        let moment = Self { home: super::home(azure, device), late_hubs, ..Self::default() };
+        let Some(mapping) = snapshot.device(&device.parse().unwrap()).unwrap() else { return moment };
+        let name = |hub: HubNo| snapshot.topology().hub(hub).map(|hub| hub.name.to_string());
+        let returning = mapping.member.filter(|member| {
+            let phase = snapshot.migrations().get(member.migration).map(|migration| migration.head.phase);
+            phase == Some(Phase::RollingBack) && member.is_instructed && mapping.hub == Some(member.source)
+        });
+        let switch =
+            snapshot.counted_unreachable_by(device, &mapping).and_then(|no| snapshot.migrations().get(no));
+        let is_given_up = switch.is_some_and(|migration| {
+            migration.spec.is_source_lost
+                && matches!(migration.head.phase, Phase::Completing | Phase::Completed)
+        });
+        let is_migrated = mapping.member.is_some() || mapping.origin == berth_core::Origin::Migrated;
+        Self {
+            rollback_source: returning
+                .filter(|member| !member.is_settled)
+                .and_then(|member| name(member.source)),
+            standby: mapping.hub.filter(|_| is_given_up).and_then(name),
+            is_set_by_operator: !is_migrated && mapping.evidence.source == EvidenceSource::Operator,
+            is_marked: mapping.mark.is_some(),
+            is_moved_without_dps: mapping.scope.is_none() && is_migrated,
+            ..moment
+        }
+    }
+}
+
+impl Exemption {
+    const ALL: [Self; 10] = [
+        Self::Deleted,
+        Self::ResetPolicy,
+        Self::ChosenCopy,
+        Self::MoveWithoutDps,
+        Self::CompletedEvacuation,
+        Self::LostHub,
+        Self::OtherTool,
+        Self::UnfoundLeftover,
+        Self::LateConnected,
+        Self::MovingQueue,
+    ];
+
+    /// Returns the reason why `hub` may lose the write.
+    pub(super) fn find(entry: &Entry, hub: &str) -> Option<Self> {
+        let applies =
+            |exemption: &Self| entry.moments.iter().any(|moment| exemption.applies(entry, hub, moment));
+        Self::ALL.into_iter().find(applies)
+    }
+
+    fn applies(self, Entry { write, events, .. }: &Entry, hub: &str, moment: &Moment) -> bool {
+        let is_home = moment.home.as_deref() == Some(hub);
+        let is_rollback_source = moment.rollback_source.as_deref() == Some(hub);
+        let is_misled = !is_home && moment.stray != Stray::No && !moment.is_marked;
+        let has_event = |is_it: &dyn Fn(&Event) -> bool| is_home && events.iter().any(is_it);
+        match self {
+            Self::Deleted => {
+                has_event(&|event| matches!(event, Event::IdentityDeleted(id) if *id == write.device))
+            }
+            Self::ResetPolicy => is_home && moment.resets_twin && write.payload == Payload::Twin,
+            Self::ChosenCopy => is_misled && (moment.is_set_by_operator || moment.is_enforced),
+            Self::MoveWithoutDps => moment.is_moved_without_dps,
+            Self::CompletedEvacuation => moment.standby.as_deref() == Some(hub) && !is_home,
+            Self::LostHub => has_event(&|event| matches!(event, Event::HubLost(lost) if lost == hub)),
+            Self::OtherTool => {
+                has_event(&|event| matches!(event, Event::ScopeChanged(id) if *id == write.device))
+            }
+            Self::UnfoundLeftover => is_misled && moment.stray == Stray::Unlisted,
+            Self::LateConnected => is_rollback_source && moment.late_hubs.iter().any(|late| late == hub),
+            Self::MovingQueue => is_home && !is_rollback_source && write.payload == Payload::Message,
+        }
+    }
+}

@@ -1,0 +1,109 @@
+//! An app that writes twins and sends messages through `Follow` and a `Resolver`, and the check that none is lost.
+
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use berth_client::{Client, Options, Resolver, ResolverOptions};
+use berth_host::random_range;
+use berth_server::run::Node;
+use berth_tests::azure::Azure;
+use berth_tests::load::device_id;
+use berth_tests::process::admin_channel;
+use parking_lot::Mutex;
+use tokio::time::{sleep, timeout};
+use tonic::transport::{Channel, Endpoint};
+
+use super::apps::{HUBS, PROMPT};
+use super::case::{Kind, Step, Trait};
+use super::cluster::{APPS, AZURE, Sim, endpoint};
+use super::devices::WITH_DPS;
+use super::record::Invariant;
+use crate::ledger::apps::{Outcome, Payload, Way, Write};
+use crate::ledger::hubs::Hubs;
+use crate::ledger::{Ledger, Moment, counts_losses, home};
+
+const PAUSE_MS_MAX: u64 = 300;
+
+struct Writer {
+    azure: Arc<Azure>,
+    ledger: Arc<Ledger>,
+    nodes: Arc<Mutex<[Weak<Node>; 3]>>,
+    channels: [Channel; 3],
+    resolver: Resolver,
+    hubs: Hubs,
+    payloads: &'static [Payload],
+}
+
+impl Writer {
+    async fn write(self: Arc<Self>) {
+        let id = device_id(random_range(WITH_DPS));
+        let way = [Way::Follow, Way::Resolver][random_range(0..2)];
+        let payload = self.payloads[random_range(0..self.payloads.len())];
+        self.ledger.record((&id, way, payload), || self.observe(&id), |write| self.send(write)).await;
+    }
+
+    /// Reads the newest replica.
+    fn observe(&self, id: &str) -> Moment {
+        let nodes = self.nodes.lock().each_ref().map(Weak::upgrade);
+        let snapshots = nodes.iter().flatten().map(|node| node.directory().newest());
+        let newest = snapshots.max_by_key(|snapshot| snapshot.revision());
+        newest.map(|snapshot| Moment::observe(self.azure.running(), &snapshot, id)).unwrap_or_default()
+    }
+
+    async fn send(&self, write: Write) -> Outcome {
+        if write.way == Way::Resolver {
+            return write.resolve(&self.resolver, &self.hubs, counts_losses()).await;
+        }
+        let follow = write.follow(self.channels[random_range(0..3)].clone(), &self.hubs, counts_losses());
+        timeout(PROMPT, follow).await.unwrap_or(Outcome::Failed)
+    }
+}
+
+impl Sim {
+    pub fn start_twin_writer(&mut self, steps: &[Step]) {
+        if !self.has(Trait::Writes) {
+            return;
+        }
+        self.world.enter(AZURE, || self.azure.running().record_deliveries());
+        // The AMQP library spins while a connection closes, which stops simulated time. An outage would close one.
+        let has_outage = steps.iter().any(|step| step.kind == Kind::LoseHub);
+        let payloads: &[_] = if has_outage { &[Payload::Twin] } else { &[Payload::Twin, Payload::Message] };
+        let writer = Arc::new(self.world.enter(APPS[0], || self.new_writer(payloads)));
+        let is_busy = self.is_busy.subscribe();
+        self.world.spawn(APPS[0], async move {
+            while *is_busy.borrow() {
+                tokio::spawn(Arc::clone(&writer).write());
+                sleep(Duration::from_millis(random_range(0..PAUSE_MS_MAX))).await;
+            }
+            // This keeps the connections open.
+            std::future::pending::<()>().await;
+        });
+    }
+
+    fn new_writer(&self, payloads: &'static [Payload]) -> Writer {
+        let addresses = [0, 1, 2].map(endpoint);
+        let channel = |addr| admin_channel(&Endpoint::from_shared(format!("http://{addr}")).unwrap(), addr);
+        let client = Client::connect(&addresses.map(|addr| addr.to_string()), Options::default()).unwrap();
+        Writer {
+            payloads,
+            azure: Arc::clone(&self.azure),
+            ledger: Arc::clone(&self.ledger),
+            nodes: Arc::clone(&self.nodes),
+            channels: addresses.map(channel),
+            resolver: Resolver::new(client, ResolverOptions::default()).unwrap(),
+            hubs: Hubs::new(
+                self.azure.running(),
+                HUBS.iter().map(|name| (name.as_str(), self.azure.hub(name))),
+            ),
+        }
+    }
+
+    pub fn check_writes(&mut self) {
+        let azure = self.azure.running();
+        let tally = self.world.enter(AZURE, || self.ledger.judge(azure, |device| home(azure, device)));
+        if let Some(loss) = tally.lost.first().filter(|_| !counts_losses()) {
+            self.record.violate(Invariant::WritesArrive, loss);
+        }
+        self.record.lock().writes = tally;
+    }
+}
