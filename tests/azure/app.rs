@@ -8,7 +8,7 @@ use berth_client::{HubFailure as _, HubFailureKind};
 use berth_emulator::Clock as _;
 use berth_proto::v1::follow_response::Next;
 use berth_proto::v1::follow_service_client::FollowServiceClient;
-use berth_proto::v1::{Consistency, FollowRequest, HubObservation};
+use berth_proto::v1::{Consistency, FollowRequest, HubObservation, OperationKind};
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
@@ -41,7 +41,11 @@ impl Operation {
     }
 
     pub fn over(channel: Channel, id: &str) -> Self {
-        let request = FollowRequest { device_id: id.to_owned(), ..Default::default() };
+        let request = FollowRequest {
+            device_id: id.to_owned(),
+            kind: OperationKind::Method.into(),
+            ..Default::default()
+        };
         Self {
             client: FollowServiceClient::new(channel),
             request,

@@ -4,6 +4,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use berth_client::v1::OperationKind;
 use berth_client::{
     AtHub, Call, DeviceError, ForDevice, HubFailure, HubFailureKind, Options, ResolveError, Resolved,
     Resolver, ResolverOptions, Source, WithDeviceLayer, v1,
@@ -26,7 +27,7 @@ const SHORT_CALL: Call = Call {
     deadline: Duration::from_secs(3),
     repeatable: false,
     only_reads: false,
-    kind: berth_client::v1::OperationKind::Method,
+    kind: OperationKind::Method,
     accept_loss: false,
 };
 
@@ -198,13 +199,42 @@ async fn not_found_invalidates_cached_hub() {
     resolver.resolve("d-1").await.unwrap();
     bed.links[0].cut().await;
     let hubs = MockHubs::with_errors([HubFailureKind::NotFound; 9]);
-    let call = Call { deadline: Duration::from_millis(800), repeatable: true, ..Call::default() };
+    let call = Call { deadline: Duration::from_millis(800), repeatable: true, ..SHORT_CALL };
     let failed = resolver.with_device("d-1", call, async |at| hubs.call(&at)).await.unwrap_err();
     assert!(
         matches!(failed, DeviceError::Failed { again_after: Some(_), .. }),
         "the failure is unverified: {failed:?}"
     );
     assert_eq!(hubs.called().len(), 1);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn writes_and_messages_take_no_fallback_unless_they_accept_loss() {
+    use berth_client::v1::OperationKind::{Message, Method, Read, Unspecified, Write};
+    let bed = ResolverBed::start(1).await;
+    bed.directory.put("d-1", Some("hub-1"));
+    let resolver = bed.resolver(fast_fallback());
+    resolver.resolve("d-1").await.unwrap();
+    bed.directory.set_quorum(false);
+    let runs = async |call| {
+        let hubs = MockHubs::with_errors([]);
+        resolver.with_device("d-1", call, async |at| hubs.call(&at)).await.is_ok()
+    };
+    let of = |kind| Call { kind, ..SHORT_CALL };
+    let opted_in = Call { accept_loss: true, ..of(Write) };
+    let calls = [
+        of(Unspecified),
+        of(Write),
+        of(Message),
+        of(Read),
+        of(Method),
+        opted_in,
+        Call { only_reads: true, ..of(Unspecified) },
+    ];
+    assert_eq!(
+        futures_util::future::join_all(calls.map(runs)).await,
+        [false, false, false, true, true, true, true]
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

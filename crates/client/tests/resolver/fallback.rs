@@ -3,6 +3,7 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use berth_client::v1::OperationKind;
 use berth_client::{
     Call, LastKnownFile, LastKnownOptions, ResolveError, Resolved, Resolver, ResolverOptions, Source,
     bounded, local,
@@ -147,7 +148,11 @@ async fn first_fallback_leaves_time_for_the_operation() {
     let (unknown, many, call) = tokio::join!(
         resolver.resolve("d-2"),
         resolver.resolve_many(&["d-1"]),
-        resolver.with_device("d-1", Call { deadline, ..Call::default() }, operation),
+        resolver.with_device(
+            "d-1",
+            Call { deadline, kind: OperationKind::Method, ..Call::default() },
+            operation
+        ),
     );
     assert_eq!([many.unwrap().remove(0).unwrap().source, call.unwrap()], [Source::LastKnown; 2]);
     let error = unknown.unwrap_err().to_string();

@@ -3,6 +3,7 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use berth_client::v1::OperationKind;
 use berth_client::{
     Call, DeviceError, HubFailureKind, Resolved, Resolver, ResolverOptions, Source, bounded, local, v1,
 };
@@ -14,7 +15,7 @@ const SHORT_CALL: Call = Call {
     deadline: Duration::from_secs(2),
     repeatable: false,
     only_reads: false,
-    kind: berth_client::v1::OperationKind::Method,
+    kind: OperationKind::Method,
     accept_loss: false,
 };
 

@@ -6,6 +6,7 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use berth_client::v1::OperationKind;
 use berth_client::{Call, HubFailure, HubFailureKind, Options, Resolved, Resolver, ResolverOptions};
 use proptest::prelude::*;
 use proptest::strategy::ValueTree;
@@ -81,7 +82,7 @@ impl SlowCluster {
             Caller::Single => resolver.resolve(device).await.ok(),
             Caller::Batch => resolver.resolve_many(&[device]).await.ok()?.remove(0).ok(),
             Caller::WithDevice => {
-                let call = Call { deadline: TIMEOUT, ..Call::default() };
+                let call = Call { deadline: TIMEOUT, kind: OperationKind::Method, ..Call::default() };
                 resolver.with_device(device, call, async |at| Ok::<_, NotFound>(at)).await.ok()
             }
         };
@@ -145,8 +146,11 @@ impl SlowCluster {
                     has_failed.notify_one();
                     Err(NotFound)
                 };
-                let call =
-                    resolver.with_device(device, Call { deadline: LONG, ..Call::default() }, operation);
+                let call = resolver.with_device(
+                    device,
+                    Call { deadline: LONG, kind: OperationKind::Method, ..Call::default() },
+                    operation,
+                );
                 let (result, ()) = tokio::join!(call, async {
                     has_failed.notified().await;
                     self.heal();

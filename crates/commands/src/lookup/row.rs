@@ -3,6 +3,7 @@
 use berth_client::{ApiError, v1};
 use berth_json::device::Move;
 use berth_json::lookup::{BatchRow, Lookup, Negative, Resolution};
+use berth_json::names::Name;
 use berth_json::topology::Endpoints;
 use serde::Serialize;
 
@@ -49,6 +50,7 @@ impl Row {
                 revision: Some(found.revision),
                 routing: found.routing.as_ref(),
                 active_move: found.r#move.as_ref(),
+                doubt: found.doubt.as_ref().map(Name::as_str),
             },
             Self::Batch(BatchRow::Negative(negative)) => Summary::negative(negative),
             Self::Past(Past { device_id, hub, stamp, status, .. }) => {
@@ -71,6 +73,7 @@ pub(crate) struct Summary<'a> {
     revision: Option<u64>,
     routing: Option<&'a Endpoints>,
     active_move: Option<&'a Move>,
+    doubt: Option<&'a str>,
 }
 
 impl<'a> Summary<'a> {
@@ -85,6 +88,7 @@ impl<'a> Summary<'a> {
                 revision: Some(found.revision),
                 routing: None,
                 active_move: found.r#move.as_ref(),
+                doubt: found.doubt.as_ref().map(Name::as_str),
             },
             Resolution::Negative(negative) => Self::negative(negative),
         }
@@ -119,5 +123,6 @@ pub(super) fn columns(has_routing: bool) -> Vec<Column<Row>> {
     columns.push(Column::optional("SOURCE", |row| cell(&row.summary().active_move?.from)));
     columns.push(Column::optional("TARGET", |row| cell(&row.summary().active_move?.to)));
     columns.push(Column::optional("MOVE PHASE", |row| cell(row.summary().active_move?.describe_phase())));
+    columns.push(Column::optional("DOUBT", |row| cell(row.summary().doubt?)));
     columns
 }

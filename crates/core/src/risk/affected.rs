@@ -100,8 +100,8 @@ impl Affected {
                 self.save_command
             ),
             RiskKind::WritesLost => format!(
-                "lookups switch first, so twin writes go to the old twin at {destinations}, and are lost when the device \
-                 arrives; use a handover, or --follow in a rollback"
+                "lookups switch first to the old twin at {destinations}; Berth holds twin writes until the device arrives, but \
+                 those of apps with plain lookups or accept_loss are lost; a handover avoids both"
             ),
             RiskKind::IotEdge => format!(
                 "{}: module identities, module twins and automatic deployments do not move; first save the module twins, \

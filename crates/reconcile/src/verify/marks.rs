@@ -75,7 +75,7 @@ impl Verifier {
 
     /// Weighs `sightings` and the present mark against the mapped hub, and stores the result.
     ///
-    /// `confirmed` is the time of a record that names the mapped hub. Only hubs that `evidence` lacks are read.
+    /// `confirmed` is the time of a record that names the mapped hub. A hub that has answered in `evidence` is not read.
     pub(super) async fn update_mark(
         &self,
         (device, epoch): (&DeviceId, Epoch),
@@ -92,7 +92,10 @@ impl Verifier {
         let is_offline = |hub: Option<HubNo>| {
             hub.and_then(|no| topology.hub(no)).is_some_and(|hub| topology.is_offline(hub))
         };
-        let fact_at = async |hub: Option<HubNo>| match hub.and_then(|no| evidence.hub(no)) {
+        let fact_at = async |hub: Option<HubNo>| match hub
+            .and_then(|no| evidence.hub(no))
+            .filter(|fact| fact.is_answer())
+        {
             Some(fact) => fact,
             None => self.read_for_doubt(hub, device).await,
         };

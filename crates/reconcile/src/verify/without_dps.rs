@@ -137,9 +137,9 @@ impl Verifier {
         // Two connections locate no device, but the leftover can show its own for five minutes, and no later check may come.
         if !is_report {
             let mut evidence = check.evidence.clone();
-            let sightings = Vec::from_iter(
-                evidence.twins().into_keys().map(|no| Sighting { hub: Some(no), registered: None }),
-            );
+            let copies = evidence.twins().into_iter().filter(|(_, fact)| fact.status().is_some());
+            let sightings =
+                Vec::from_iter(copies.map(|(no, _)| Sighting { hub: Some(no), registered: None }));
             evidence.add_hub(hub.no, Source::Twin, presence);
             Box::pin(self.update_mark((device, mapping.epoch), &sightings, None, &evidence)).await?;
         }

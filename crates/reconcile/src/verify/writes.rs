@@ -11,7 +11,7 @@ use berth_core::{DeviceId, Epoch, Hub, HubNo, Mapping, Timestamp};
 use berth_io::shell;
 use berth_proto::convert::migration_name;
 use berth_proto::error::ApiError;
-use berth_proto::follow::{DEFAULT_DELAY, DELAY_MIN, scale_delay};
+use berth_proto::follow::{DEFAULT_DELAY, DELAY_MIN, MOVE_GRACE_PERIOD, scale_delay};
 use berth_store::machine::Snapshot;
 use futures_util::future::BoxFuture;
 
@@ -25,6 +25,7 @@ use crate::term::held_writes::WriteCheck;
 
 /// A DPS that hangs delays a refusal by this time.
 const DPS_WAIT_MAX: Duration = Duration::from_secs(1);
+const ARRIVAL_POLL_MIN: Duration = Duration::from_millis(250);
 const RETRY_AFTER_MAX: Duration = Duration::from_secs(60);
 
 impl Verifier {
@@ -125,7 +126,7 @@ impl Verifier {
         if check.passes {
             check.until_ms = 0;
         } else if !is_postponed {
-            check.until_ms = now_ms + millis(check.delays.next_delay());
+            check.until_ms = now_ms + millis(refusal_ttl(&mut check, now_ms));
         }
         check
     }
@@ -178,6 +179,15 @@ impl Verifier {
         self.term.azure.check_registration_budget(&query.scope, Priority::Report(ReportRank::Last)).ok()?;
         Some(self.verify_for(VerifyTrigger::Poll, device, epoch, DPS_WAIT_MAX).await.finding)
     }
+}
+
+fn refusal_ttl(check: &mut WriteCheck, now_ms: u64) -> Duration {
+    let age = Duration::from_millis(now_ms.saturating_sub(check.doubt.since().0));
+    // Apps wait for a device that has just been switched to an empty hub. The usual delays would hide its arrival for seconds.
+    if check.has_twin == Some(false) && age < MOVE_GRACE_PERIOD {
+        return ARRIVAL_POLL_MIN.max(age / 10);
+    }
+    check.delays.next_delay()
 }
 
 /// Names the cause and the ways out. An error's metadata keeps 300 bytes, so the device ID comes last.

@@ -31,6 +31,9 @@ pub(super) fn write(topology: &Topology, before: Option<&Mapping>, after: Option
     if before.is_some_and(|before| before.registration != mapping.registration) {
         text += " with an ID";
     }
+    if mapping.mark.is_some() {
+        text += ", marked";
+    }
     match mapping.member {
         Some(member) if member.is_settled => text + ", settled",
         Some(member) if member.is_instructed => text + ", instructed",

@@ -1,0 +1,50 @@
+//! Twin writes and messages to mappings that are in doubt.
+
+mod marks;
+mod switches;
+
+use berth_client::ApiError;
+use berth_emulator::Clock as _;
+use berth_proto::v1::follow_response::Next;
+use berth_proto::v1::follow_service_client::FollowServiceClient;
+use berth_proto::v1::{Doubt, FollowRequest, FollowResponse, OperationKind};
+
+use crate::bed::AzureBed;
+
+const ID: &str = "unit-000000";
+
+fn request(kind: OperationKind) -> FollowRequest {
+    FollowRequest { device_id: ID.to_owned(), kind: kind.into(), ..Default::default() }
+}
+
+/// Returns the step, or the problem of `DEVICE_UNVERIFIED`.
+async fn follow(bed: &AzureBed, request: FollowRequest) -> Result<FollowResponse, String> {
+    match FollowServiceClient::new(bed.node.channel()).follow(request).await {
+        Ok(response) => Ok(response.into_inner()),
+        Err(status) => match ApiError::from(&status) {
+            ApiError::Unverified { problem, .. } => Err(problem),
+            error => panic!("{error}"),
+        },
+    }
+}
+
+async fn hub_for(bed: &AzureBed, request: FollowRequest) -> Result<String, String> {
+    match follow(bed, request).await?.next {
+        Some(Next::Call(found)) => Ok(found.hub),
+        next => panic!("{next:?}"),
+    }
+}
+
+/// Asks for the hub of an operation without a kind, once the budgets are full and no refusal is cached.
+async fn write_hub(bed: &AzureBed) -> Result<String, String> {
+    bed.clock.advance(std::time::Duration::from_secs(61));
+    hub_for(bed, request(OperationKind::Unspecified)).await
+}
+
+async fn doubt(bed: &AzureBed) -> Doubt {
+    let response = bed.client.lookup(ID, None).await.unwrap();
+    let Some(berth_proto::v1::lookup_response::Result::Found(found)) = response.result else {
+        panic!("no hub")
+    };
+    found.doubt()
+}
