@@ -50,7 +50,7 @@ pub struct Fleet {
     pub app: Resolver,
     /// It starts at its first call.
     pub gateway: Option<GatewayApp>,
-    pub writers: Apps,
+    pub writers: Box<Apps>,
     pub ledger: Ledger,
     /// [`SHY`] does not connect.
     pub is_dozing: bool,
@@ -144,7 +144,7 @@ impl fmt::Display for Report {
 impl Fleet {
     /// Starts with two devices on the first hub, one on the second, and one that has not registered yet.
     pub async fn start(traits: &[Trait]) -> Self {
-        Self::configured(traits, |_| ()).await
+        Box::pin(Self::configured(traits, |_| ())).await
     }
 
     /// Like [`Self::start`], with changes to the emulator's configuration.
@@ -152,11 +152,11 @@ impl Fleet {
         let emulator = realistic_emulator()
             .quota_factor(QUOTA_FACTOR)
             .edit(|config| super::azure::configure(config, traits));
-        let bed = AzureBed::real_time(emulator.edit(edit), QUOTA_FACTOR).await;
+        let bed = Box::pin(AzureBed::real_time(emulator.edit(edit), QUOTA_FACTOR)).await;
         bed.azure.record_deliveries();
         let mut fleet = Self {
             app: resolver(&bed),
-            writers: Apps::new(&bed, counts_losses()),
+            writers: Box::new(Apps::new(&bed, counts_losses())),
             ledger: Ledger::default(),
             is_dozing: false,
             bed,
@@ -572,10 +572,10 @@ impl Fleet {
     }
 
     pub async fn restart(self) -> Self {
-        let bed = self.bed.crash().await;
+        let bed = Box::pin(self.bed.crash()).await;
         let fleet = Self {
             app: resolver(&bed),
-            writers: Apps::new(&bed, counts_losses()),
+            writers: Box::new(Apps::new(&bed, counts_losses())),
             gateway: None,
             bed,
             ..self

@@ -42,7 +42,9 @@ impl Hub {
     /// Copies the changes that are due to their identities.
     pub(crate) fn show_connections(&mut self, now: Time) {
         let Presence { is_late, https_prefixes, unshown } = &mut self.presence;
-        while let Some(change) = unshown.pop_front_if(|change| !*is_late || change.at.plus(LAG) <= now) {
+        while unshown.front().is_some_and(|change| !*is_late || change.at.plus(LAG) <= now)
+            && let Some(change) = unshown.pop_front()
+        {
             let Some(identity) = self.devices.get_mut(&change.device) else { continue };
             // Only the modules of an IoT Edge device connect.
             if identity.generation != change.generation || (*is_late && identity.iot_edge) {
