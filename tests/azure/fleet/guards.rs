@@ -129,7 +129,7 @@ async fn next_leader_releases_a_marker_at_a_third_hub() {
     fleet.pass_while(async |fleet| fleet.identity(id, A) == Some(true)).await;
     fleet.enroll(other, C).await;
     fleet.register(other).await;
-    let fleet = fleet.restart().await;
+    let fleet = Box::pin(fleet.restart()).await;
     fleet.pass_while(async |fleet| fleet.identity(id, C) != Some(true)).await;
     fleet.stop().await;
 }

@@ -118,7 +118,7 @@ async fn member_waits_for_a_source_that_has_closed() {
 
 #[tokio::test]
 async fn next_leader_knows_that_the_source_was_readable() {
-    let mut fleet = Fleet::close_source_during_move(&[]).await.restart().await;
+    let mut fleet = Box::pin(Fleet::close_source_during_move(&[]).await.restart()).await;
     fleet.wait_for_members(1, "IDENTITY_REFUSED").await;
     fleet.stop().await;
 }

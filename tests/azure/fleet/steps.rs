@@ -30,7 +30,7 @@ impl Fleet {
             let is_hasty = step.pick(&[false, false, false, true]) == Some(true);
             if step.kind == Kind::Restart {
                 self.log("the node restarts");
-                self = self.restart().await;
+                self = Box::pin(self.restart()).await;
             }
             let nudges = self.count_nudges();
             if self.perform(step).await.is_some() {

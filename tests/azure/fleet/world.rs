@@ -572,7 +572,7 @@ impl Fleet {
     }
 
     pub async fn restart(self) -> Self {
-        let bed = Box::pin(self.bed.crash()).await;
+        let bed = self.bed.crash().await;
         let fleet = Self {
             app: resolver(&bed),
             writers: Box::new(Apps::new(&bed, counts_losses())),
