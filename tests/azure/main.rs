@@ -25,6 +25,7 @@ mod reports;
 mod sim;
 mod status;
 mod sweeps;
+mod writes;
 
 use std::path::Path;
 use std::sync::Arc;

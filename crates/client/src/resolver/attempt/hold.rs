@@ -9,6 +9,7 @@ use tokio::time::{Duration, Instant};
 
 use super::Attempt;
 use crate::resolver::Resolver;
+use crate::resolver::lookup::unverified;
 use crate::resolver::response::{ResolveError, Resolved};
 use crate::resolver::rules::{assignment_delay, is_unanswered};
 
@@ -32,18 +33,20 @@ impl Resolver {
             return Ok(attempt);
         }
         let kind = if attempt.kind == OperationKind::Message { attempt.kind } else { OperationKind::Write };
-        let mut refusal = None;
+        let device_id = &attempt.at.device_id;
+        let mut refusal = unverified(device_id, "its hub is in doubt, and the check has not ended in time");
         loop {
-            let error = match self.shared.look_up_for_write(&attempt.at.device_id, kind, deadline).await {
+            let error = match self.shared.look_up_for_write(device_id, kind, deadline).await {
                 Ok(at) => return Ok(Attempt { at, started: Instant::now(), ..attempt }),
-                // The deadline often ends the last lookup, and the leader's earlier answer names the cause.
-                Err(error) => refusal.filter(|_| is_unanswered(&error)).unwrap_or(error),
+                // The deadline often ends the last lookup. That shows no outage, and an earlier answer names the cause.
+                Err(error) if is_unanswered(&error) => refusal,
+                Err(error) => error,
             };
             match delay(&error).filter(|wait| Instant::now() + *wait < deadline) {
                 Some(wait) if may_wait(attempt.target()).await => tokio::time::sleep(wait).await,
                 _ => return Err(error),
             }
-            refusal = Some(error);
+            refusal = error;
         }
     }
 }
