@@ -130,6 +130,21 @@ async fn format_11_opens_with_all_its_data() {
     compare_with_history("11").await;
 }
 
+/// No listing shows a mark.
+#[tokio::test(flavor = "multi_thread")]
+async fn format_11_keeps_its_marks() {
+    let dir = open_and_compare("11-marks").await;
+    let node = start(dir.path()).await;
+    let snapshot = node.directory().newest();
+    let marked_hub = |id: &str| {
+        let mark = snapshot.device(&id.parse().unwrap()).unwrap().unwrap().mark?;
+        Some(snapshot.topology().hub(mark.hub?)?.name.as_str())
+    };
+    let other = Some("hub-b.azure-devices.net");
+    assert_eq!(["unit-000000", "unit-000001", "unit-000002"].map(marked_hub), [other, None, other]);
+    node.shutdown().await;
+}
+
 /// No listing counts retired members.
 #[tokio::test(flavor = "multi_thread")]
 async fn format_9_keeps_its_retired_members() {
