@@ -17,6 +17,15 @@ pub struct Mark {
     pub hub: Option<HubNo>,
     /// The time of the registration or the last activity there.
     pub since: Timestamp,
+    /// An operator has dismissed the sighting. The mark holds no write, and only keeps that sighting from counting again.
+    pub is_dismissed: bool,
+}
+
+impl Mapping {
+    /// Returns the mark, unless it is dismissed or a migration has since switched lookups to its hub.
+    pub fn standing_mark(&self) -> Option<Mark> {
+        self.mark.filter(|mark| !mark.is_dismissed && mark.hub != self.hub)
+    }
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -50,7 +59,7 @@ impl Doubt {
         };
         let switch = migrations.counting_as_unreachable(topology, mapping, outcome);
         let doubt = switch.and_then(|migration| migration.doubt(mapping));
-        doubt.or_else(|| mapping.mark.filter(is_online).map(Self::Marked))
+        doubt.or_else(|| mapping.standing_mark().filter(is_online).map(Self::Marked))
     }
 
     pub fn since(self) -> Timestamp {
@@ -136,8 +145,11 @@ impl Mark {
             || since.seconds() > chosen_at.seconds()
             || (mapping.evidence.source.is_observer() && since > chosen_at)
             || (fact.is_connected() && now.0 >= chosen_at.0.saturating_add(CONNECTION_LAG_MS));
-        (mapping.status == Status::Assigned && is_news && !admits_no_device(fact))
-            .then_some(Self { hub, since })
+        (mapping.status == Status::Assigned && is_news && !admits_no_device(fact)).then_some(Self {
+            hub,
+            since,
+            is_dismissed: false,
+        })
     }
 
     /// Returns true if the mapped hub shows that it loses no write: the device is back, or the hub would refuse the write.

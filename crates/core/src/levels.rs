@@ -51,5 +51,5 @@ pub const CLEAR_SCOPE: u32 = 10;
 pub const RETIRED_ELSEWHERE: u32 = 10;
 /// A new scope [reads through](crate::Scope::read_through) unless its patch says otherwise.
 pub const READ_THROUGH_DEFAULT: u32 = 11;
-/// [`crate::Command::SetMark`]. Nodes also show a [`crate::doubt`] only from this level, because an older leader checks none.
-pub const DOUBT: u32 = 11;
+/// [`crate::Command::SetMark`].
+pub const MARKS: u32 = 11;

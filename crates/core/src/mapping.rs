@@ -128,7 +128,7 @@ pub struct Mapping {
     pub labels: LabelSetNo,
     /// Set while the device is in a migration.
     pub member: Option<Member>,
-    /// Set from feature level 11. It ends when the hub changes.
+    /// Set from feature level 11. A switch without evidence keeps it, because a rollback can undo that switch.
     pub mark: Option<Mark>,
 }
 

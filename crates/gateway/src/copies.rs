@@ -6,7 +6,7 @@
 use std::time::{Duration, Instant};
 
 use berth_azure::Relay;
-use berth_azure::hub::API_VERSION;
+use berth_azure::hub::{API_VERSION, MOVE_MARKER};
 use berth_azure::id::DeviceId;
 use berth_client::{HubFailure as _, HubFailureKind};
 use bytes::Bytes;
@@ -199,7 +199,8 @@ impl Copies<'_> {
     /// Returns true if the status of the copy at `hub` must change. Only the gateway's own revocations end.
     fn is_due(&self, hub: &str, copy: &Fields) -> bool {
         if self.change == Change::Disable {
-            return !is_disabled(copy);
+            // The leader has disabled a marked identity to disconnect its device, and would enable it again.
+            return !is_disabled(copy) || text(copy, "statusReason") == Some(MOVE_MARKER);
         }
         // If lookups have switched since the revocation, the two identities have changed places.
         is_disabled(copy)

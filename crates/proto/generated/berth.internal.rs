@@ -1679,7 +1679,7 @@ pub mod forward_request {
         /// Adds devices to the leader's backlog. The response is empty.
         #[prost(message, tag = "31")]
         RefusedReports(super::RefusedReports),
-        /// Fails if the mapped hub could lose a write. Otherwise the response is empty. Requires feature level 11.
+        /// Fails if the mapped hub could lose a write. Otherwise the response is empty.
         #[prost(message, tag = "32")]
         AdmitWrite(super::Verify),
     }

@@ -5,6 +5,7 @@ mod access;
 mod backup;
 mod cluster;
 pub(crate) mod common;
+mod copies;
 mod cost;
 mod departures;
 pub(crate) mod device;

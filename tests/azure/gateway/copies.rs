@@ -227,3 +227,19 @@ async fn device_without_a_mapping_is_disabled_and_deleted() {
     assert_eq!(statuses(&test).await, ["gone"; 2]);
     test.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn disabling_replaces_the_marker_of_a_disconnect() {
+    let test = switched_onto_copy(|_| ()).await;
+    let mut identity = read(&test.bed.hubs[A]).await;
+    identity["status"] = "disabled".into();
+    identity["statusReason"] = berth_azure::hub::MOVE_MARKER.into();
+    assert_eq!(change(&test.bed.hubs[A], Method::PUT, "*", &identity.to_string()).await.0, 200);
+    assert_eq!(set_status(&test.app, "disabled").await.0, 200);
+    let revoked = read(&test.bed.hubs[A]).await;
+    assert!(
+        revoked["status"] == "disabled" && revoked["statusReason"] != identity["statusReason"],
+        "{revoked}"
+    );
+    test.stop().await;
+}

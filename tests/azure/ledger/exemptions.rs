@@ -93,7 +93,7 @@ impl Moment {
                 .and_then(|member| name(member.source)),
             standby: mapping.hub.filter(|_| is_given_up).and_then(name),
             is_set_by_operator: !is_migrated && mapping.evidence.source == EvidenceSource::Operator,
-            is_marked: mapping.mark.is_some(),
+            is_marked: mapping.standing_mark().is_some(),
             is_moved_without_dps: mapping.scope.is_none() && is_migrated,
             ..moment
         }

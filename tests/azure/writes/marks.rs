@@ -7,7 +7,7 @@ use berth_proto::v1::Doubt;
 
 use super::{ID, doubt, write_hub};
 use crate::bed::helpers::{A, B, units};
-use crate::bed::{AzureBed, SECOND_DPS};
+use crate::bed::{AzureBed, HUBS, SECOND_DPS};
 
 /// Starts with a device that has registered at another hub through a second scope.
 async fn registered_elsewhere() -> AzureBed {
@@ -157,5 +157,32 @@ async fn record_alone_sets_no_mark_without_hub_credentials() {
     let bed = registered_elsewhere().await.without_hub_credentials().await;
     bed.finish_sweep().await;
     assert_eq!(doubt(&bed).await, Doubt::Unspecified);
+    bed.stop().await;
+}
+
+#[tokio::test]
+async fn dismissed_sighting_counts_again_only_after_new_activity() {
+    let bed = marked().await;
+    bed.berth(&format!("reconcile resolve {ID} --dismiss")).await;
+    bed.finish_sweep().await;
+    assert_eq!(doubt(&bed).await, Doubt::Unspecified);
+    bed.connect(ID, B).await;
+    bed.pass_minutes(1, 30).await;
+    bed.hint(ID).await;
+    assert_eq!(doubt(&bed).await, Doubt::SeenElsewhere);
+    bed.stop().await;
+}
+
+#[tokio::test]
+async fn mark_outlasts_a_cut_over_and_its_rollback() {
+    let bed = with_two_identities().await;
+    bed.connect(ID, B).await;
+    bed.hint(ID).await;
+    bed.berth(&format!("evacuate {A} --to {} --reason test", HUBS[2])).await;
+    bed.within(10, async || bed.are_at(&units(1), Some(HUBS[2]))).await;
+    bed.berth(&format!("hub update {A} --state active")).await;
+    bed.berth("migrate rollback 1").await;
+    bed.reach(berth_proto::v1::MigrationPhase::RolledBack).await;
+    assert_eq!(doubt(&bed).await, Doubt::SeenElsewhere);
     bed.stop().await;
 }

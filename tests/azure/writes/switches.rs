@@ -5,11 +5,14 @@ use std::time::Duration;
 
 use berth_client::{ApiError, Call, DeviceError, ResolveError, Resolver, ResolverOptions};
 use berth_emulator::Clock as _;
-use berth_proto::v1::{Doubt, FollowRequest, HubObservation, MigrationPhase, OperationKind};
+use berth_proto::v1::{
+    ApplyRequest, DesiredScope, DesiredTopology, Doubt, FollowRequest, GetRequest, HubObservation,
+    MigrationPhase, OperationKind, get_request,
+};
 
 use super::{ID, doubt, follow, hub_for, request, write_hub};
 use crate::bed::helpers::{A, B, units};
-use crate::bed::{AzureBed, DPS};
+use crate::bed::{AzureBed, DPS, HUBS, SCOPE};
 
 async fn evacuate(bed: &AzureBed, flags: &str) {
     bed.berth(&format!("evacuate {A} --to {B} --reason test {flags}")).await;
@@ -244,5 +247,42 @@ async fn repeated_writes_share_their_reads_and_back_off() {
     // The leader's probes of the hubs read twins too.
     let reads = bed.count_calls("hub.twin.get") - before;
     assert!(reads < 100, "{reads} reads for 1,800 writes");
+    bed.stop().await;
+}
+
+#[tokio::test]
+async fn write_passes_if_berth_may_read_neither_dps_nor_the_hub() {
+    let bed = switched_onto_copy("").await;
+    let scope =
+        DesiredScope { name: SCOPE.to_owned(), credential_ref: Some(String::new()), ..Default::default() };
+    let desired = Some(DesiredTopology { scopes: vec![scope], ..Default::default() });
+    bed.client.apply(ApplyRequest { desired, ..Default::default() }).await.unwrap();
+    assert!(write_hub(&bed).await.unwrap_err().contains("give its scope a credential"));
+    let bed = bed.without_hub_credentials().await;
+    assert_eq!(write_hub(&bed).await.unwrap(), B);
+    bed.stop().await;
+}
+
+#[tokio::test]
+async fn evacuated_stamp_names_only_the_own_source_as_a_copy_hub() {
+    let bed = AzureBed::realistic().await;
+    let other = HUBS[2];
+    for line in ["stamp create spare".to_owned(), format!("hub create {} --stamp spare", HUBS[3])] {
+        bed.berth(&line).await;
+    }
+    for (id, hub) in [("m-1", A), ("m-10", other)] {
+        bed.berth(&format!("device assign {id} --hub {hub}")).await;
+    }
+    bed.berth("evacuate s --to spare --reason test").await;
+    bed.within(60, async || {
+        bed.mapping("m-1").await.r#move.is_none() && bed.mapping("m-1").await.hub == HUBS[3]
+    })
+    .await;
+    bed.reach(MigrationPhase::Completed).await;
+    for (id, hub) in [("m-1", A), ("m-10", other)] {
+        let device = Some(get_request::Device::DeviceId(id.to_owned()));
+        let found = bed.client.get(GetRequest { device, ..Default::default() }).await.unwrap();
+        assert_eq!(found.copy_hubs, [hub]);
+    }
     bed.stop().await;
 }

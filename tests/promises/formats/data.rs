@@ -137,7 +137,7 @@ async fn format_11_keeps_its_marks() {
     let node = start(dir.path()).await;
     let snapshot = node.directory().newest();
     let marked_hub = |id: &str| {
-        let mark = snapshot.device(&id.parse().unwrap()).unwrap().unwrap().mark?;
+        let mark = snapshot.device(&id.parse().unwrap()).unwrap().unwrap().standing_mark()?;
         Some(snapshot.topology().hub(mark.hub?)?.name.as_str())
     };
     let other = Some("hub-b.azure-devices.net");

@@ -49,28 +49,19 @@ impl Migrations {
         None
     }
 
-    /// Returns the other hubs at which a move may have left or made a copy of the device's identity, except offline ones.
+    /// Returns the migrations, other than its open one, that may have left the device a copy at another hub.
     ///
-    /// `unconfirmed_by` is the migration that counts the device as unreachable. Its source may still have the device.
-    pub fn copy_hubs<'a>(
-        &self,
-        topology: &'a Topology,
-        mapping: &Mapping,
-        unconfirmed_by: Option<MigrationNo>,
-    ) -> Vec<&'a Hub> {
-        let mut hubs =
-            BTreeSet::from_iter(mapping.member.iter().flat_map(|member| [member.source, member.target]));
-        let is_membership = |no| mapping.member.is_some_and(|member| member.migration == no);
-        for migration in self.iter().filter(|migration| !is_membership(migration.head.no)) {
-            let keeps_copies = migration.spec.is_evacuation() || unconfirmed_by == Some(migration.head.no);
-            if keeps_copies && migration.may_have_set(mapping) {
-                let switches =
-                    migration.switches().filter(|(_, destination)| mapping.hub == Some(*destination));
-                hubs.extend(switches.map(|(origin, _)| origin));
-            }
-        }
-        let others = hubs.into_iter().filter(|no| mapping.hub != Some(*no)).filter_map(|no| topology.hub(no));
-        others.filter(|hub| !topology.is_offline(hub)).collect()
+    /// These are evacuations, and `unconfirmed_by`, which counts the device as unreachable. Only their chunks show whether
+    /// it was a member.
+    pub fn leaving_copies(&self, mapping: &Mapping, unconfirmed_by: Option<MigrationNo>) -> Vec<MigrationNo> {
+        let keeps_copies = |migration: &&Migration| {
+            let no = migration.head.no;
+            mapping.member.is_none_or(|member| member.migration != no)
+                && (migration.spec.is_evacuation() || unconfirmed_by == Some(no))
+                && migration.may_have_set(mapping)
+                && migration.switches().any(|(_, destination)| mapping.hub == Some(destination))
+        };
+        self.iter().filter(keeps_copies).map(|migration| migration.head.no).collect()
     }
 }
 

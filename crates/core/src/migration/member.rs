@@ -65,7 +65,6 @@ impl Mapping {
             return self;
         }
         self.hub = Some(if is_at_target { member.target } else { member.source });
-        self.mark = None;
         self.origin = if is_at_target { Origin::Migrated } else { member.source_origin };
         self.epoch = Epoch(self.epoch.0.saturating_add(moves.into()));
         self.revision = wave.flipped_revision;

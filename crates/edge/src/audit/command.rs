@@ -121,7 +121,7 @@ fn describe_command(command: &Command) -> Subject<'_> {
             Subject::new("device.clear_scope", format!("devices/{}", request.device), json!({}))
         }
         Command::SetMark(request) => {
-            let details = json!({ "marked": request.mark.is_some() });
+            let details = json!({ "marked": request.mark.is_some_and(|mark| !mark.is_dismissed) });
             Subject::new("device.mark", format!("devices/{}", request.device), details)
         }
         Command::Learn(learn) => Subject::new(

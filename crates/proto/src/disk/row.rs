@@ -21,6 +21,7 @@
 //!            bit 5 retired                                               }
 //! 3 bytes    the mark's hub number, ff ff ff = unknown      } only in format 1, from feature level 11
 //! 6 bytes    its time, milliseconds since the Unix epoch    }
+//! byte       1 if it is dismissed                           }
 //! ```
 //! Integers are little-endian. The most common update, a change of hub, overwrites bytes in place. Each
 //! mapping has exactly one encoding, so equal mappings have equal digests.
@@ -35,7 +36,7 @@ use berth_core::{
 use super::{ByteReader, CodecError, put_short_text};
 
 /// Maximum size of an encoded mapping: all fixed fields, a 128-byte registration ID, a migration and a mark.
-pub const MAPPING_BYTES_MAX: usize = 25 + 1 + 128 + 15 + 9;
+pub const MAPPING_BYTES_MAX: usize = 25 + 1 + 128 + 15 + 10;
 
 const TYPE_NAME: &str = "device row";
 const NO_HUB: u32 = 0x00ff_ffff;
@@ -102,13 +103,18 @@ pub fn encode_mapping(mapping: &Mapping, out: &mut Vec<u8>) -> Result<(), CodecE
 pub(super) fn put_mark(out: &mut Vec<u8>, mark: Mark) -> Result<(), CodecError> {
     out.extend_from_slice(&mark.hub.map_or(Ok(NO_HUB), fit24)?.to_le_bytes()[..3]);
     out.extend_from_slice(&fit48("the mark's time", mark.since.0)?);
+    out.push(mark.is_dismissed.into());
     Ok(())
 }
 
 #[cold]
 pub(super) fn take_mark(reader: &mut ByteReader<'_>) -> Result<Mark, CodecError> {
-    let hub = reader.u24()?;
-    Ok(Mark { hub: (hub != NO_HUB).then_some(HubNo(hub)), since: Timestamp(reader.u48()?) })
+    let (hub, since) = (reader.u24()?, Timestamp(reader.u48()?));
+    let is_dismissed = match reader.u8()? {
+        flag @ 0..=1 => flag == 1,
+        flags => return Err(unknown(flags)),
+    };
+    Ok(Mark { hub: (hub != NO_HUB).then_some(HubNo(hub)), since, is_dismissed })
 }
 
 fn put_member(out: &mut Vec<u8>, member: &Member) -> Result<(), CodecError> {

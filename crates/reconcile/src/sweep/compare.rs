@@ -161,7 +161,7 @@ pub fn compare_unlisted(
         expected_listings(device, mapping).filter(|(target, name)| listed.lacks(*target, name)).last();
     match lacking {
         // No row shows that a mark has ended, and lookups would keep its doubt until the next write.
-        _ if mapping.mark.is_some() => Some(Suspect::Mismatch(device.clone(), None)),
+        _ if mapping.standing_mark().is_some() => Some(Suspect::Mismatch(device.clone(), None)),
         Some((SweepTarget::Scope(_), _)) => Some(Suspect::Unlisted(device.clone())),
         Some((SweepTarget::Hub(_), _)) => Some(Suspect::Mismatch(device.clone(), None)),
         None => None,

@@ -41,7 +41,9 @@ impl Verifier {
             _ => None,
         };
         let sighting = named.map(|hub| self.sighting(device, hub, record));
-        if sighting.is_some() || mapping.mark.is_some_and(|mark| reads_hubs || confirmed > Some(mark.since)) {
+        if sighting.is_some()
+            || mapping.standing_mark().is_some_and(|mark| reads_hubs || confirmed > Some(mark.since))
+        {
             Box::pin(self.update_mark((device, mapping.epoch), sighting.as_slice(), confirmed, evidence))
                 .await?;
         }
@@ -100,7 +102,7 @@ impl Verifier {
             None => self.read_for_doubt(hub, device).await,
         };
         // A switch explains that the device is elsewhere, and its migration decides when that doubt ends.
-        let may_mark = snapshot.knows_doubt()
+        let may_mark = snapshot.has_marks()
             && snapshot.counted_unreachable_by(device.as_str(), &mapping).is_none()
             && mapping.hub.is_some_and(|hub| evidence.hub(hub) != Some(HubFact::Lacks));
         let mut seen: Option<Mark> = None;
@@ -110,9 +112,10 @@ impl Verifier {
                 seen = seen.into_iter().chain(mark).max_by_key(|mark| mark.since);
             }
         }
-        let mut kept = mapping.mark.filter(|mark| confirmed <= Some(mark.since));
-        seen = seen
-            .filter(|mark| confirmed <= Some(mark.since) && kept.is_none_or(|kept| kept.since < mark.since));
+        let dismissed = mapping.mark.filter(|mark| mark.is_dismissed);
+        let mut kept = mapping.standing_mark().filter(|mark| confirmed <= Some(mark.since));
+        let known = kept.or(dismissed).map(|mark| mark.since);
+        seen = seen.filter(|mark| confirmed <= Some(mark.since) && known < Some(mark.since));
         if seen.or(kept).is_some() {
             let mapped = fact_at(mapping.hub).await;
             // Without a credential, Berth cannot tell a leftover from another tenant's device, and no twin could end the mark.
@@ -124,7 +127,7 @@ impl Verifier {
         {
             kept = None;
         }
-        let mark = seen.or(kept);
+        let mark = seen.or(kept).or(dismissed);
         if mark != mapping.mark {
             let reason = if mark.is_some() {
                 "seen at another hub"

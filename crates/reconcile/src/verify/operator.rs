@@ -114,7 +114,7 @@ impl Verifier {
     /// Repeats the checks that can have set a mark, which lists their drift again.
     pub async fn recheck_mark(&self, device: &DeviceId, mapping: &Mapping) -> QueryResult<()> {
         let snapshot = self.term.directory.newest();
-        match mapping.mark.and_then(|mark| snapshot.topology().hub(mark.hub?)) {
+        match mapping.standing_mark().and_then(|mark| snapshot.topology().hub(mark.hub?)) {
             Some(hub) => self.recheck_stray_identity(device, hub).await.map(drop),
             None => {
                 self.verify_now(VerifyTrigger::Reconcile, device, mapping.epoch).await.into_result().map(drop)
@@ -132,7 +132,8 @@ impl Verifier {
             let reads_enrollment = is_confirmed && self.may_be_enrolled_elsewhere(device);
             let listed = self.term.drifts.of_device(device).into_iter().map(|(aspect, _)| aspect);
             // After an election, only the mark remembers the other hub.
-            let marked = self.term.mapping(device).ok().flatten().and_then(|mapping| mapping.mark?.hub);
+            let marked =
+                self.term.mapping(device).ok().flatten().and_then(|mapping| mapping.standing_mark()?.hub);
             let listed = Vec::from_iter(listed);
             let marked = marked.filter(|_| listed.is_empty()).map(DriftAspect::StrayIdentity);
             let listed = listed.into_iter().chain(marked);

@@ -20,6 +20,7 @@ use super::device::VERIFY_WAIT_MAX;
 use super::singleflight::{FlightKind, FlightRole};
 use crate::azure::gate::Priority;
 use crate::node::budget::{ReportRank, millis};
+use crate::node::directory::served_scope;
 use crate::outcome::{Finding, overloaded_error};
 use crate::term::held_writes::WriteCheck;
 
@@ -70,7 +71,14 @@ impl Verifier {
             let problem = "its mapping has just changed".to_owned();
             return Err(ApiError::Unverified { device: device.to_string(), problem, retry_after: DELAY_MIN });
         };
-        Ok(snapshot.doubt(device.as_str(), &mapping).map(|doubt| (mapping, doubt)))
+        // If Berth may read neither DPS nor the hub, nothing could end a hold. The device counts as one without DPS.
+        let hub = mapping.hub.and_then(|no| snapshot.topology().hub(no));
+        let is_checkable = has_dps_credential(&snapshot, &mapping)
+            || hub.is_some_and(|hub| self.term.azure.has_credential(hub));
+        let doubt = snapshot.doubt(device.as_str(), &mapping);
+        Ok(doubt
+            .filter(|doubt| is_checkable || matches!(doubt, Doubt::Marked(_)))
+            .map(|doubt| (mapping, doubt)))
     }
 
     /// These flights have a table of their own, so that a rollout cannot crowd out reports or a migration's polls.
@@ -121,7 +129,8 @@ impl Verifier {
         {
             check.next_dps_ms = now_ms + DRIFT_TTL_MS;
             // In a rollback the device can still leave, and a marked device's record has always named the mapped hub.
-            check.passes = finding == Finding::Confirmed && matches!(last.doubt, Doubt::Switched { .. });
+            let is_switch = matches!(last.doubt, Doubt::Switched { .. }) && mapping.standing_mark().is_none();
+            check.passes = finding == Finding::Confirmed && is_switch;
         }
         if check.passes {
             check.until_ms = 0;
@@ -181,6 +190,10 @@ impl Verifier {
     }
 }
 
+fn has_dps_credential(snapshot: &Snapshot, mapping: &Mapping) -> bool {
+    served_scope(snapshot, mapping).is_ok_and(|scope| !scope.credential_ref.is_empty())
+}
+
 fn refusal_ttl(check: &mut WriteCheck, now_ms: u64) -> Duration {
     let age = Duration::from_millis(now_ms.saturating_sub(check.doubt.since().0));
     // Apps wait for a device that has just been switched to an empty hub. The usual delays would hide its arrival for seconds.
@@ -190,13 +203,13 @@ fn refusal_ttl(check: &mut WriteCheck, now_ms: u64) -> Duration {
     check.delays.next_delay()
 }
 
-/// Names the cause and the ways out. An error's metadata keeps 300 bytes, so the device ID comes last.
+/// Names the cause and the ways out. An error's metadata keeps 300 bytes, so the advice with the device ID comes last.
 fn describe(snapshot: &Snapshot, device: &DeviceId, mapping: &Mapping, doubt: Doubt) -> String {
     let name = |hub: Option<HubNo>| {
         let hub = hub.and_then(|no| snapshot.topology().hub(no));
         hub.map_or("an unknown hub".to_owned(), |hub| format!("`{}`", hub.name))
     };
-    let (cause, advice) = match doubt {
+    let (cause, mut advice) = match doubt {
         Doubt::Switched { migration, .. } => {
             let advice = match snapshot.migrations().get(migration) {
                 Some(ended) if ended.head.phase.is_terminal() => ", or forget the migration",
@@ -220,11 +233,14 @@ fn describe(snapshot: &Snapshot, device: &DeviceId, mapping: &Mapping, doubt: Do
         Doubt::Marked(mark) => (
             format!("the device was last seen at {}", name(mark.hub)),
             format!(
-                "--adopt or --dismiss that with `berth reconcile resolve {}`",
+                "run `berth reconcile resolve {} --adopt`, or use --dismiss if that is another device",
                 shell::operand(device.as_str())
             ),
         ),
     };
+    if !has_dps_credential(snapshot, mapping) && !matches!(doubt, Doubt::Marked(_)) {
+        advice = "give its scope a credential, so that DPS can confirm it".to_owned();
+    }
     format!(
         "{} could lose the write: {cause}; accept_loss sends it anyway; otherwise {advice}",
         name(mapping.hub)

@@ -5,6 +5,7 @@ mod unproven;
 
 use berth_consensus::directory::FreshSnapshot;
 use berth_consensus::raft::Role;
+use berth_core::doubt::Mark;
 use berth_core::reconcile::{Drift, DriftClass, adopt, adopt_orphan};
 use berth_core::{Command, DeviceId, Outcome, RegistrationId, Scope, SetMark};
 use berth_edge::audit;
@@ -34,7 +35,8 @@ impl Api {
             serde_json::json!({ "how": request.how().as_str_name() }),
         );
         let fresh = self.leader_read().await?;
-        let marked = find_mapping(&fresh.snapshot, &device)?.filter(|mapping| mapping.mark.is_some());
+        let marked =
+            find_mapping(&fresh.snapshot, &device)?.filter(|mapping| mapping.standing_mark().is_some());
         let response = match resolution {
             DriftResolution::Unspecified => {
                 return Err(ApiError::invalid("how", "is missing; use ADOPT, ENFORCE or DISMISS"));
@@ -62,7 +64,8 @@ impl Api {
             }
         };
         if let Some(mapping) = marked.filter(|_| resolution == DriftResolution::Dismiss) {
-            let command = Command::SetMark(SetMark { device, epoch: mapping.epoch, mark: None });
+            let mark = mapping.mark.map(|mark| Mark { is_dismissed: true, ..mark });
+            let command = Command::SetMark(SetMark { device, epoch: mapping.epoch, mark });
             self.execute(&write, command).await?;
         }
         Ok(response)

@@ -17,6 +17,7 @@ use berth_store::machine::Snapshot;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::common::{WriteContext, request_actor, unexpected_outcome};
+use super::copies::copy_hubs;
 use super::departures::Departures;
 use super::names::DeviceKey;
 use super::{Api, export, import};
@@ -98,8 +99,7 @@ impl Api {
         let snapshot = &fresh.snapshot;
         let labels = snapshot.labels(mapping.labels);
         let (topology, doubt) = (snapshot.topology(), snapshot.doubt(&name, &mapping));
-        let unconfirmed_by = snapshot.counted_unreachable_by(&name, &mapping);
-        let copy_hubs = snapshot.migrations().copy_hubs(topology, &mapping, unconfirmed_by);
+        let copy_hubs = copy_hubs(snapshot, &name, &mapping).await?;
         let seen_at = match doubt {
             Some(Doubt::Marked(mark)) => mark.hub.and_then(|no| topology.hub(no)),
             _ => None,
@@ -111,7 +111,7 @@ impl Api {
             header: Some(self.header(&fresh)),
             mapping: Some(mapping),
             doubt: doubt_message(doubt),
-            copy_hubs: copy_hubs.into_iter().map(|hub| hub.name.to_string()).collect(),
+            copy_hubs,
             seen_at: seen_at.map(|hub| hub.name.to_string()).unwrap_or_default(),
         }))
     }

@@ -192,6 +192,21 @@ impl Snapshot {
         view::chunk(&*self.root, migration, chunk)
     }
 
+    /// Returns the source and the target of a current or former member. It searches all chunks of the migration.
+    pub fn member_hubs(&self, migration: MigrationNo, device: &str) -> Result<Option<[HubNo; 2]>, RowDamage> {
+        let id = memchr::memmem::Finder::new(device);
+        for number in 0..self.migrations().get(migration).map_or(0, |migration| migration.head.chunks) {
+            let chunk =
+                view::chunk_if(&*self.root, migration, ChunkNo(number), |piece| id.find(piece).is_some())?;
+            if let Some(chunk) =
+                chunk.filter(|chunk| chunk.members.iter().any(|(id, _)| id.as_str() == device))
+            {
+                return Ok(Some([chunk.source, chunk.target]));
+            }
+        }
+        Ok(None)
+    }
+
     /// Returns how a member left the migration. Only exceptions to the usual outcome are stored.
     pub fn member_outcome(
         &self,
@@ -204,8 +219,7 @@ impl Snapshot {
     /// Returns why the mapped hub could lose a write to this device.
     #[inline]
     pub fn doubt(&self, device: &str, mapping: &Mapping) -> Option<Doubt> {
-        let doubt = Doubt::of(self.topology(), self.migrations(), mapping, |no| self.outcome_of(no, device))?;
-        self.knows_doubt().then_some(doubt)
+        Doubt::of(self.topology(), self.migrations(), mapping, |no| self.outcome_of(no, device))
     }
 
     /// See [`Migrations::counting_as_unreachable`].
@@ -214,9 +228,9 @@ impl Snapshot {
         Some(self.migrations().counting_as_unreachable(self.topology(), mapping, outcome)?.head.no)
     }
 
-    /// Returns false until every node can apply a mark and check a held write.
-    pub fn knows_doubt(&self) -> bool {
-        self.cluster().is_some_and(|cluster| cluster.feature_level >= levels::DOUBT)
+    /// Returns false until every node can apply a mark.
+    pub fn has_marks(&self) -> bool {
+        self.cluster().is_some_and(|cluster| cluster.feature_level >= levels::MARKS)
     }
 
     fn outcome_of(&self, migration: MigrationNo, device: &str) -> Option<MemberOutcome> {

@@ -123,11 +123,21 @@ pub(crate) fn decode_device(migrations: &Migrations, value: &[u8]) -> Result<Map
     }
 }
 
-/// Reads a chunk of a migration's members. A chunk is stored in pieces, one per row.
+/// Reads a chunk of a migration's members.
 pub(crate) fn chunk(
     rows: &impl RowSource,
     no: MigrationNo,
+    number: ChunkNo,
+) -> Result<Option<Chunk>, RowDamage> {
+    chunk_if(rows, no, number, |_| true)
+}
+
+/// Decodes a chunk only if one of its pieces `is_wanted`. A chunk is stored in pieces, one per row.
+pub(crate) fn chunk_if(
+    rows: &impl RowSource,
+    no: MigrationNo,
     chunk: ChunkNo,
+    is_wanted: impl Fn(&[u8]) -> bool,
 ) -> Result<Option<Chunk>, RowDamage> {
     let damage = |problem: String| RowDamage::new(TableId::Migrations, problem);
     let piece = |index: u16| {
@@ -144,6 +154,9 @@ pub(crate) fn chunk(
                 return Err(damage(format!("piece {index} of chunk {chunk} of migration {no} is missing")));
             }
         }
+    }
+    if !pieces.iter().any(|piece| is_wanted(piece)) {
+        return Ok(None);
     }
     disk::decode_chunk(pieces.iter().map(|piece| &**piece)).map(Some).map_err(|e| damage(e.to_string()))
 }

@@ -18,8 +18,11 @@ use proptest::prelude::*;
 use proptest::sample::select;
 
 fn mark() -> impl Strategy<Value = Mark> {
-    (option::of(0u32..0xff_ffff), 0u64..1 << 48)
-        .prop_map(|(hub, since)| Mark { hub: hub.map(HubNo), since: Timestamp(since) })
+    (option::of(0u32..0xff_ffff), 0u64..1 << 48, any::<bool>()).prop_map(|(hub, since, is_dismissed)| Mark {
+        hub: hub.map(HubNo),
+        since: Timestamp(since),
+        is_dismissed,
+    })
 }
 
 fn device() -> impl Strategy<Value = DeviceId> {

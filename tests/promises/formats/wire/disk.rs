@@ -82,7 +82,7 @@ fn in_migration(mapping: Mapping) -> Mapping {
 }
 
 const PLAIN_ROW: &str = "02 00 070000 0f0e0d0c0b0a 060504030201 00f15365";
-const MARKED_ROW: &str = "02 10 070000 0f0e0d0c0b0a 060504030201 00f15365 090000 060504030201";
+const MARKED_ROW: &str = "02 10 070000 0f0e0d0c0b0a 060504030201 00f15365 090000 060504030201 01";
 const FULL_ROW: &str = "59 0c ffffff 020000000000 010000000000 01000000 0302 0400 05 5265672d31";
 const PLAIN_MOVING_ROW: &str =
     "82 00 070000 0f0e0d0c0b0a 060504030201 00f15365 04030201 0605 070000 0a0908 0c0b 09";
@@ -91,7 +91,11 @@ const FULL_MOVING_ROW: &str = "d9 0c ffffff 020000000000 010000000000 01000000 0
 
 #[test]
 fn marked_row() {
-    let mark = Some(berth_core::doubt::Mark { hub: Some(HubNo(9)), since: Timestamp(0x0102_0304_0506) });
+    let mark = Some(berth_core::doubt::Mark {
+        hub: Some(HubNo(9)),
+        since: Timestamp(0x0102_0304_0506),
+        is_dismissed: true,
+    });
     let mapping = Mapping { mark, ..plain_mapping() };
     let mut row = Vec::new();
     encode_mapping(&mapping, &mut row).unwrap();

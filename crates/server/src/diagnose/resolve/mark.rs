@@ -23,7 +23,7 @@ impl Api {
             return self.adopt_drift(fresh, write, device).await;
         }
         let latest = self.directory.read(Consistency::Local).await?;
-        if find_mapping(&latest.snapshot, device)?.is_some_and(|mapping| mapping.mark.is_some()) {
+        if find_mapping(&latest.snapshot, device)?.is_some_and(|mapping| mapping.standing_mark().is_some()) {
             return Err(unresolved(device, NOT_LOCATED));
         }
         self.resolution_response(&latest, device, DriftEnd::Settled)

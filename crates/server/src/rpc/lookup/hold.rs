@@ -30,7 +30,11 @@ impl Api {
             }
             let mapping = peer::Verify { device_id: device.to_owned(), epoch: found.epoch };
             let call = Some(peer::forward_request::Call::AdmitWrite(mapping));
-            self.reconciler.forward(peer::ForwardRequest { call }).await.map(drop)
+            match self.reconciler.forward(peer::ForwardRequest { call }).await {
+                // During a rolling upgrade, the leader may not know this call. It would let its own callers write too.
+                Err(ApiError::Invalid(_)) if !self.directory.newest().has_marks() => Ok(()),
+                result => result.map(drop),
+            }
         })
         .await
     }
