@@ -104,3 +104,17 @@ async fn sleepers_leave_the_trial_of_a_disconnect_to_a_canary() {
     assert!(tried.borrow().len() <= 2, "{tried:?}");
     bed.stop().await;
 }
+
+#[tokio::test]
+async fn share_that_no_device_falls_into_still_holds_back_the_next_wave() {
+    let bed = AzureBed::with_individuals(20).await;
+    let flags = format!("--from {A} --to {B} --wave 0.01% --wave 0.01% --automatic");
+    let plan = bed.berth(&format!("migrate plan {flags}")).await;
+    assert!(plan.contains("in waves of 1, 1 and 18"), "{plan}");
+    bed.berth(&format!("migrate create {flags}")).await;
+    bed.await_instructed(1).await;
+    bed.pass_minutes(2, 10).await;
+    let released = Vec::from_iter(bed.first_migration().await.waves.iter().map(|wave| wave.released));
+    assert_eq!(released, [true, false, false]);
+    bed.stop().await;
+}

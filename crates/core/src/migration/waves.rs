@@ -16,7 +16,7 @@ pub struct WaveCursor {
 #[derive(Debug, Clone, Copy)]
 enum WaveQuota {
     Devices(u64),
-    Share { from: u16, to: u16 },
+    Share { from: u16, to: u16, is_empty: bool },
     Rest,
 }
 
@@ -25,8 +25,11 @@ impl WaveCursor {
     pub fn resume(migration: &Migration) -> Self {
         let mut cursor = Self::new(&migration.spec);
         for (quota, wave) in cursor.waves.iter_mut().zip(&migration.waves) {
-            if let WaveQuota::Devices(remaining) = quota {
-                *remaining = remaining.saturating_sub(wave.tally().total());
+            let staged = wave.tally().total();
+            match quota {
+                WaveQuota::Devices(remaining) => *remaining = remaining.saturating_sub(staged),
+                WaveQuota::Share { is_empty, .. } => *is_empty = staged == 0,
+                WaveQuota::Rest => {}
             }
         }
         cursor
@@ -38,7 +41,7 @@ impl WaveCursor {
             WaveSize::Devices(devices) => WaveQuota::Devices(*devices),
             WaveSize::Parts(parts) => {
                 let to = from.saturating_add(*parts);
-                let quota = WaveQuota::Share { from, to };
+                let quota = WaveQuota::Share { from, to, is_empty: true };
                 from = to;
                 quota
             }
@@ -62,7 +65,10 @@ impl WaveCursor {
                 *remaining -= 1;
                 true
             }
-            WaveQuota::Share { from, to } => (*from..*to).contains(&share),
+            // In a small fleet, no ID may fall into the share. An empty canary wave would release the next one at once.
+            WaveQuota::Share { from, to, is_empty } => {
+                std::mem::take(is_empty) || (*from..*to).contains(&share)
+            }
             WaveQuota::Rest => true,
         });
         index.and_then(|index| u16::try_from(index).ok()).map_or(self.last(), WaveNo)

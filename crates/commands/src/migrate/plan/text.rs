@@ -104,7 +104,11 @@ fn brief(mode: Mode, plan: &Plan) -> [(&'static str, Cell); 7] {
         hubs if hubs.len() > 2 => Some(format!("{} and {} more hubs", hubs.first()?, hubs.len() - 1)),
         hubs => cell(&hubs),
     };
-    let waves = if plan.waves.len() > 1 { format!(" in {} waves", plan.waves.len()) } else { String::new() };
+    let sizes = Vec::from_iter(plan.waves.iter().map(|wave| wave.devices.to_string()));
+    let waves = match sizes.split_last() {
+        Some((last, earlier @ [_, ..])) => format!(" in waves of {} and {last}", earlier.join(", ")),
+        _ => String::new(),
+    };
     let limit = plan
         .limits
         .first()
