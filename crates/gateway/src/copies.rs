@@ -174,7 +174,8 @@ impl Copies<'_> {
     }
 
     async fn change_at(&self, hub: &str, deadline: Instant) -> Result<(), HubError> {
-        let (proxy, device) = (self.proxy, self.device.as_str());
+        let proxy = self.proxy;
+        let device = self.device.as_str();
         let _permit = proxy.acquire_permit(Operation::PutIdentity, hub)?;
         let (status, reason) = match self.change {
             Change::Delete => return self.write(hub, "*", None, deadline).await,

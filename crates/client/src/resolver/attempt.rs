@@ -106,7 +106,8 @@ impl Resolver {
         Box::pin(async move {
             let now = Instant::now();
             let deadline = now + call.deadline.min(DEADLINE_MAX);
-            let (kind, accept_loss) = (call.stated_kind(), call.accept_loss);
+            let kind = call.stated_kind();
+            let accept_loss = call.accept_loss;
             let resolver = self.for_operation(kind, accept_loss);
             let found = match self.first_step_age_max {
                 // Boxing keeps the default's future small.

@@ -56,7 +56,8 @@ impl BulkCall<'_> {
         at: Resolved,
         deadline: Instant,
     ) -> Result<Destination, Unsent> {
-        let (hub, mut would_wait) = (at.hub.clone(), false);
+        let hub = at.hub.clone();
+        let mut would_wait = false;
         let may_wait = |_| {
             would_wait = true;
             ready(false)

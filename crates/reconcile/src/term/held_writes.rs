@@ -1,4 +1,4 @@
-//! What the leader remembers of the writes to mappings in doubt, so that a rollout costs few twin reads.
+//! Caches the checks of writes to mappings in doubt, so that a rollout costs few twin reads.
 
 use std::collections::BTreeMap;
 

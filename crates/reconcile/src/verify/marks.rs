@@ -118,7 +118,7 @@ impl Verifier {
         seen = seen.filter(|mark| confirmed <= Some(mark.since) && known < Some(mark.since));
         if seen.or(kept).is_some() {
             let mapped = fact_at(mapping.hub).await;
-            // Without a credential, Berth cannot tell a leftover from another tenant's device, and no twin could end the mark.
+            // Without a credential, Berth cannot distinguish a leftover from another tenant's device. No twin could end the mark.
             seen = seen.filter(|mark| mapped != HubFact::Exempt && !mark.is_ended_by_mapped_hub(mapped, now));
             kept = kept.filter(|mark| !mark.is_ended_by_mapped_hub(mapped, now));
         }

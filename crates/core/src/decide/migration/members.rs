@@ -333,7 +333,9 @@ impl<V: View> StepContext<'_, V> {
                 update.event == MemberEvent::Arrived || follows && update.evidence.is_observer();
             after.origin = if hub == member.target { Origin::Migrated } else { member.source_origin };
             after.hub = Some(hub);
-            after.mark = after.mark.filter(|_| !update.evidence.is_observer());
+            if update.evidence.is_observer() {
+                after.mark = None;
+            }
             if update.evidence.is_observer() && after.status.awaits_registration() {
                 member.came_online = true;
                 after.status = Status::Assigned;

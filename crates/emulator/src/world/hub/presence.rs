@@ -1,4 +1,4 @@
-//! What a hub shows of its devices' connections (IoT Hub, "Monitor device connection status").
+//! The connection state and activity that a hub shows (IoT Hub, "Monitor device connection status").
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -34,7 +34,8 @@ impl Hub {
     /// Call this when a device has connected or disconnected.
     pub(super) fn note_connection(&mut self, id: &str, now: Time) {
         let Some(identity) = self.devices.get(id) else { return };
-        let (generation, is_connected) = (identity.generation, identity.connected);
+        let generation = identity.generation;
+        let is_connected = identity.connected;
         self.presence.unshown.push_back(Change { device: id.into(), generation, is_connected, at: now });
         self.show_connections(now);
     }

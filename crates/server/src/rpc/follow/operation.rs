@@ -89,7 +89,7 @@ impl Operation {
         response
     }
 
-    /// Records what a request says about the operation. What it omits stays as the token has it.
+    /// Records the kind and the opt-in of a request. An omitted field keeps the value in the token.
     pub(super) fn state(&mut self, kind: OperationKind, accept_loss: bool) {
         if kind != OperationKind::Unspecified {
             self.set_kind(kind);
