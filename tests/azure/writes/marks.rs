@@ -178,8 +178,12 @@ async fn mark_outlasts_a_cut_over_and_its_rollback() {
     let bed = with_two_identities().await;
     bed.connect(ID, B).await;
     bed.hint(ID).await;
+    assert_eq!(doubt(&bed).await, Doubt::SeenElsewhere);
     bed.berth(&format!("evacuate {A} --to {} --reason test", HUBS[2])).await;
     bed.within(10, async || bed.are_at(&units(1), Some(HUBS[2]))).await;
+    // The target lacks the identity, which says nothing about the leftover at the source.
+    bed.pass_minutes(1, 30).await;
+    bed.hint(ID).await;
     bed.berth(&format!("hub update {A} --state active")).await;
     bed.berth("migrate rollback 1").await;
     bed.reach(berth_proto::v1::MigrationPhase::RolledBack).await;

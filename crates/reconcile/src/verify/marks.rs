@@ -113,14 +113,19 @@ impl Verifier {
             }
         }
         let dismissed = mapping.mark.filter(|mark| mark.is_dismissed);
-        let mut kept = mapping.standing_mark().filter(|mark| confirmed <= Some(mark.since));
+        let mut kept = mapping.mark.filter(|mark| !mark.is_dismissed && confirmed <= Some(mark.since));
         let known = kept.or(dismissed).map(|mark| mark.since);
         seen = seen.filter(|mark| confirmed <= Some(mark.since) && known < Some(mark.since));
         if seen.or(kept).is_some() {
             let mapped = fact_at(mapping.hub).await;
             // Without a credential, Berth cannot distinguish a leftover from another tenant's device. No twin could end the mark.
             seen = seen.filter(|mark| mapped != HubFact::Exempt && !mark.is_ended_by_mapped_hub(mapped, now));
-            kept = kept.filter(|mark| !mark.is_ended_by_mapped_hub(mapped, now));
+            // A rollback would return lookups to the leftover. Until then, only use of a third hub shows anything new.
+            let may_roll_back = mapping.member.is_some() && mapping.is_switched();
+            kept = kept.filter(|mark| match mark.hub == mapping.hub || mapped == HubFact::Lacks {
+                true => may_roll_back,
+                false => !mapped.is_active_since(mark.since, now),
+            });
         }
         if let (None, Some(mark)) = (seen, kept)
             && admits_no_device(fact_at(mark.hub).await)
