@@ -226,7 +226,8 @@ impl Copies<'_> {
             (IF_MATCH, HeaderValue::try_from(etag).map_err(|_| unreadable())?),
             (CONTENT_TYPE, HeaderValue::from_static("application/json")),
         ]);
-        let (path, query) = (["devices", self.device.as_str()], format!("api-version={API_VERSION}"));
+        let path = ["devices", self.device.as_str()];
+        let query = format!("api-version={API_VERSION}");
         let relay = Relay::new(operation.name(), method, &path, Some(&query), headers, body);
         let timeout = deadline.saturating_duration_since(Instant::now()) / 2;
         self.proxy.send(operation, hub, &relay, timeout).await.map(drop)
@@ -242,7 +243,10 @@ fn is_disabled(identity: &Fields) -> bool {
 }
 
 fn disabled_along_with(identity: &Fields) -> Option<&str> {
-    text(identity, "statusReason").filter(|_| is_disabled(identity))?.strip_prefix(REASON)
+    if !is_disabled(identity) {
+        return None;
+    }
+    text(identity, "statusReason")?.strip_prefix(REASON)
 }
 
 fn unreadable() -> GatewayError {

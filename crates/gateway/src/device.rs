@@ -336,11 +336,7 @@ impl HubCall<'_> {
     }
 
     fn start_waiting(self) -> bool {
-        let has_room = self.permit.lock().as_mut().is_none_or(HubPermit::start_waiting);
-        if !has_room {
-            self.proxy.metrics.record_shed("one_hub");
-        }
-        has_room
+        self.permit.lock().as_mut().is_none_or(|permit| self.proxy.start_waiting(permit))
     }
 
     /// Serves a device without a mapping at the hub that has it. Reads use the same hub as queries.

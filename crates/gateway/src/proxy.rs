@@ -85,6 +85,15 @@ impl Proxy {
         })
     }
 
+    /// Like [`HubPermit::start_waiting`], and counts a refusal.
+    pub(crate) fn start_waiting(&self, permit: &mut HubPermit) -> bool {
+        let has_room = permit.start_waiting();
+        if !has_room {
+            self.metrics.record_shed("one_hub");
+        }
+        has_room
+    }
+
     /// Counts a failed call to the directory, and returns the error for the app.
     pub(crate) fn directory_unavailable(&self, error: &Error) -> GatewayError {
         let fault = Fault::of_directory(error).inspect(|fault| self.metrics.record_fault(*fault));

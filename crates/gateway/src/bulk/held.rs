@@ -33,12 +33,12 @@ impl BulkCall<'_> {
             let left = self.run(Pass::Held, held.iter().map(|(item, _)| *item).collect(), result).await;
             missing.extend(left.missing);
             held = left.held;
-            let Some((_, hold)) = held.first().filter(|_| Instant::now() + DEFAULT_DELAY < end) else {
+            let Some((_, hold)) = held.first() else { break };
+            if Instant::now() + DEFAULT_DELAY >= end {
                 break;
-            };
+            }
             let Ok(mut permit) = self.proxy.acquire_permit(self.route.operation, &hold.hub) else { break };
-            if !permit.start_waiting() {
-                self.proxy.metrics.record_shed("one_hub");
+            if !self.proxy.start_waiting(&mut permit) {
                 break;
             }
             tokio::time::sleep(DEFAULT_DELAY).await;

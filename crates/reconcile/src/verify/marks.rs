@@ -61,7 +61,7 @@ impl Verifier {
         let hub = snapshot.topology().resolve_hub(hub).map(|hub| hub.no);
         let is_named = matches!(record, ObservedRegistration::Assigned { device: named, .. } if named == device)
             && record.assigned_hub(snapshot.topology(), device) == hub;
-        Sighting { hub, registered: record.updated().filter(|_| is_named) }
+        Sighting { hub, registered: if is_named { record.updated() } else { None } }
     }
 
     /// Returns the time of a record that names the mapped hub.
@@ -72,7 +72,7 @@ impl Verifier {
         record: &ObservedRegistration,
     ) -> Option<Timestamp> {
         let hub = record.assigned_hub(self.term.directory.newest().topology(), device)?;
-        record.updated().filter(|_| mapping.hub == Some(hub))
+        if mapping.hub == Some(hub) { record.updated() } else { None }
     }
 
     /// Weighs `sightings` and the present mark against the mapped hub, and stores the result.
@@ -106,8 +106,8 @@ impl Verifier {
             && snapshot.counted_unreachable_by(device.as_str(), &mapping).is_none()
             && mapping.hub.is_some_and(|hub| evidence.hub(hub) != Some(HubFact::Lacks));
         let mut seen: Option<Mark> = None;
-        for Sighting { hub, registered } in sightings.iter().copied().filter(|_| may_mark) {
-            if hub != mapping.hub && !is_offline(hub) {
+        for &Sighting { hub, registered } in sightings {
+            if may_mark && hub != mapping.hub && !is_offline(hub) {
                 let mark = Mark::for_sighting(&mapping, hub, fact_at(hub).await, registered, now);
                 seen = seen.into_iter().chain(mark).max_by_key(|mark| mark.since);
             }

@@ -130,16 +130,19 @@ impl Verifier {
     ) -> BoxFuture<'a, ()> {
         Box::pin(async move {
             let reads_enrollment = is_confirmed && self.may_be_enrolled_elsewhere(device);
-            let listed = self.term.drifts.of_device(device).into_iter().map(|(aspect, _)| aspect);
+            let listed = self.term.drifts.of_device(device);
+            let mut aspects: BTreeSet<_> = listed.into_iter().map(|(aspect, _)| aspect).collect();
             // After an election, only the mark remembers the other hub.
-            let marked =
-                self.term.mapping(device).ok().flatten().and_then(|mapping| mapping.standing_mark()?.hub);
-            let listed = Vec::from_iter(listed);
-            let marked = marked.filter(|_| listed.is_empty()).map(DriftAspect::StrayIdentity);
-            let listed = listed.into_iter().chain(marked);
-            for aspect in
-                listed.chain(reads_enrollment.then_some(DriftAspect::EnrolledHub)).collect::<BTreeSet<_>>()
+            if aspects.is_empty()
+                && let Ok(Some(mapping)) = self.term.mapping(device)
+                && let Some(hub) = mapping.standing_mark().and_then(|mark| mark.hub)
             {
+                aspects.insert(DriftAspect::StrayIdentity(hub));
+            }
+            if reads_enrollment {
+                aspects.insert(DriftAspect::EnrolledHub);
+            }
+            for aspect in aspects {
                 self.check_aspect(device, aspect).await;
             }
         })

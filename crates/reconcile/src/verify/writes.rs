@@ -95,7 +95,9 @@ impl Verifier {
                 FlightRole::Full => return Ok(postponed),
                 FlightRole::Joined(receiver) => receiver,
                 FlightRole::Started(owner, receiver) => {
-                    let (verifier, device, mapping) = (self.clone(), device.clone(), mapping.clone());
+                    let verifier = self.clone();
+                    let device = device.clone();
+                    let mapping = mapping.clone();
                     let run = async move {
                         let check = verifier.check_write(&device, &mapping, last).await;
                         let term = &verifier.term;

@@ -37,9 +37,9 @@ impl Api {
         let fresh = self.leader_read().await?;
         let marked =
             find_mapping(&fresh.snapshot, &device)?.filter(|mapping| mapping.standing_mark().is_some());
-        let response = match resolution {
+        match resolution {
             DriftResolution::Unspecified => {
-                return Err(ApiError::invalid("how", "is missing; use ADOPT, ENFORCE or DISMISS"));
+                Err(ApiError::invalid("how", "is missing; use ADOPT, ENFORCE or DISMISS"))
             }
             DriftResolution::Dismiss => {
                 let existed = match request.validate_only {
@@ -49,26 +49,26 @@ impl Api {
                 if !existed && marked.is_none() {
                     return Err(self.no_drift(&device));
                 }
-                self.resolution_response(&fresh, &device, DriftEnd::Dismissed)?
+                let response = self.resolution_response(&fresh, &device, DriftEnd::Dismissed)?;
+                if let Some(mapping) = marked {
+                    let mark = mapping.mark.map(|mark| Mark { is_dismissed: true, ..mark });
+                    let command = Command::SetMark(SetMark { device, epoch: mapping.epoch, mark });
+                    self.execute(&write, command).await?;
+                }
+                Ok(response)
             }
             DriftResolution::Adopt => match &marked {
-                Some(mapping) => Box::pin(self.adopt_marked(&fresh, &write, &device, mapping)).await?,
-                None => self.adopt_drift(&fresh, &write, &device).await?,
+                Some(mapping) => Box::pin(self.adopt_marked(&fresh, &write, &device, mapping)).await,
+                None => self.adopt_drift(&fresh, &write, &device).await,
             },
             // The device stays at the other hub until it registers again, so the mark stays too.
             DriftResolution::Enforce => {
                 if let Some(mapping) = &marked {
                     Box::pin(self.list_marked(&device, mapping)).await?;
                 }
-                return self.enforce_mapping(&fresh, &write, &device).await;
+                self.enforce_mapping(&fresh, &write, &device).await
             }
-        };
-        if let Some(mapping) = marked.filter(|_| resolution == DriftResolution::Dismiss) {
-            let mark = mapping.mark.map(|mark| Mark { is_dismissed: true, ..mark });
-            let command = Command::SetMark(SetMark { device, epoch: mapping.epoch, mark });
-            self.execute(&write, command).await?;
         }
-        Ok(response)
     }
 
     /// Updates the directory to match Azure, if Azure still reports the recorded drift.

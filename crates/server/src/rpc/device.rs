@@ -98,7 +98,8 @@ impl Api {
         let (fresh, (name, mapping)) = result.map_err(|error| self.lookup_status(error))?;
         let snapshot = &fresh.snapshot;
         let labels = snapshot.labels(mapping.labels);
-        let (topology, doubt) = (snapshot.topology(), snapshot.doubt(&name, &mapping));
+        let topology = snapshot.topology();
+        let doubt = snapshot.doubt(&name, &mapping);
         let copy_hubs = copy_hubs(snapshot, &name, &mapping).await?;
         let seen_at = match doubt {
             Some(Doubt::Marked(mark)) => mark.hub.and_then(|no| topology.hub(no)),
