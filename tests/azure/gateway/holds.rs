@@ -183,6 +183,12 @@ async fn held_item_is_sent_when_its_device_arrives() {
     test.bed.seed_and_assign("a-", A, 1).await;
     evacuate(&test, ID).await;
     let misses = || test.bed.azure.calls().get(&("hub.twin.get", 404)).copied();
+    // A new leader has no twin reads to spare for some seconds, which would use up the wait of the item.
+    wait_until("the leader has budget for twin reads", async || {
+        assert_eq!(bulk(&test, "updateTwin", &[ID]).await, [format!("{ID} ServiceUnavailable")]);
+        misses().is_some()
+    })
+    .await;
     let before = misses();
     let arrive = async {
         wait_until("the leader reads the twin", async || misses() > before).await;
