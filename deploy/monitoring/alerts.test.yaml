@@ -224,6 +224,19 @@ tests:
         exp_samples:
           - { labels: '{alertname="BerthLimitNear", cluster="bad", limit="open_migrations"}', value: 1 }
 
+  - name: blocked across an election, but not briefly
+    interval: 1m
+    input_series:
+      - { series: 'berth_blocked_migrations{cluster="bad", instance="a"}', values: 1x7 0x8 }
+      - { series: 'berth_blocked_migrations{cluster="bad", instance="b"}', values: 0x7 1x8 }
+      - { series: 'berth_blocked_migrations{cluster="brief", instance="a"}', values: 1x13 0x2 }
+      - { series: 'berth_blocked_migrations{cluster="good", instance="a"}', values: 0x16 }
+    promql_expr_test:
+      - expr: count by (alertname, cluster) (last_over_time(ALERTS{alertstate="firing"}[16m]))
+        eval_time: 16m
+        exp_samples:
+          - { labels: '{alertname="BerthMigrationBlocked", cluster="bad"}', value: 1 }
+
   - name: paused or idle, but not slow or new
     interval: 1m
     input_series:

@@ -185,6 +185,14 @@ groups:
           summary: "The count {{ $labels.limit }} is at {{ $value | humanizePercentage }} of its limit."
           description: "Run `berth cluster status` to see the fix."
 
+      - alert: BerthMigrationBlocked
+        expr: max by (cluster) (berth_blocked_migrations) > 0
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          summary: "A migration cannot proceed until an operator acts."
+          description: "Run `berth status` to see the migration and the cause."
+
       - alert: BerthMigrationStuck
         expr: group by (cluster, migration, phase) (berth_migration_members{phase="PAUSED"})
         for: 1h
