@@ -168,6 +168,7 @@ fn hostile_spec() -> impl Strategy<Value = MigrationSpec> {
                 ramp,
                 planned: None,
                 is_source_lost: false,
+                accepted: Default::default(),
             }
         },
     )

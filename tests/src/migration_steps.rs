@@ -221,6 +221,7 @@ pub fn spec() -> impl Strategy<Value = MigrationSpec> {
                 ramp,
                 planned: None,
                 is_source_lost: false,
+                accepted: Default::default(),
             }
         },
     )

@@ -2,6 +2,7 @@
 
 mod actions;
 pub mod balance;
+mod consent;
 mod create;
 mod evacuate;
 pub(crate) mod ids;
@@ -20,7 +21,7 @@ mod spec;
 mod stage;
 mod stragglers;
 mod traffic;
-pub(crate) mod waiting;
+mod waiting;
 mod watch;
 
 use berth_ops::action::Action;
@@ -60,8 +61,8 @@ enum MigrateCommand {
     Release(actions::ReleaseArgs),
     /// Pause a migration; no new moves start until it is resumed
     Pause(actions::StepArgs),
-    /// Resume a paused migration
-    Resume(actions::StepArgs),
+    /// Resume a paused migration, or with --accept release the members that wait for consent
+    Resume(actions::ResumeArgs),
     /// Cancel a migration that has not started, and release its members
     Cancel(actions::StepArgs),
     /// Return the members to their source hubs
@@ -83,9 +84,9 @@ enum MigrateCommand {
     Members(members::MembersArgs),
     /// Show progress until the migration ends, pauses or only awaits automatic completion
     #[command(after_help = "\
-Exit codes: 0 if the migration is completed or only awaits automatic completion, 1 if it is paused, rolled back or
-cancelled. A completed migration can have stragglers, members that left and members without DPS. The command warns
-about them, and --require-confirmed makes the exit code 1.
+Exit codes: 0 if the migration is completed or only awaits automatic completion, and Azure has confirmed every member
+that it can confirm. 1 if it has stragglers, or is paused, rolled back or cancelled. In a script, also 1 once it waits
+only for members whose risks are not accepted. Members that have left, and those without DPS, cause only a warning.
 In an immediate rollback, the command exits with 1 once the enrollments are restored, each first nudge has ended and no
 device has returned for 15 s. With --require-confirmed, it waits until the rollback ends.")]
     Watch(WatchArgs),
@@ -95,7 +96,7 @@ device has returned for 15 s. With --require-confirmed, it waits until the rollb
 struct WatchArgs {
     #[command(flatten)]
     migration: NameArgs,
-    /// Exit with 1 unless Azure has confirmed every member at its target
+    /// Also exit with 1 if members have left, or have no DPS that could confirm them
     #[arg(long)]
     require_confirmed: bool,
     /// Wait for a rollback or cancellation, and exit with 0 only if every member is back
@@ -135,10 +136,14 @@ pub async fn run(common: &GlobalArgs, args: MigrateArgs, screen: &mut Screen) ->
             return watch::run(&client, &args.migration.name, goal, args.verbose, screen).await;
         }
         MigrateCommand::Seal(step) => (step, Action::Seal),
-        MigrateCommand::Start(args) => (args.step, Action::Start { accept_no_lever: args.accept_no_lever }),
-        MigrateCommand::Release(args) => (args.step, Action::Release { wave: args.wave }),
+        MigrateCommand::Start(args) => {
+            (args.step, Action::Start { accept_no_lever: args.accept_no_lever, accept: args.accept.names() })
+        }
+        MigrateCommand::Release(args) => {
+            (args.step, Action::Release { wave: args.wave, accept: args.accept.names() })
+        }
         MigrateCommand::Pause(step) => (step, Action::Pause),
-        MigrateCommand::Resume(step) => (step, Action::Resume),
+        MigrateCommand::Resume(args) => (args.step, Action::Resume { accept: args.accept.names() }),
         MigrateCommand::Cancel(step) => (step, Action::Cancel),
         MigrateCommand::Rollback(args) => return rollback::run(&client, args, screen).await,
         MigrateCommand::Nudge(args) => args.into_action(),

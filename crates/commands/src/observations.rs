@@ -14,7 +14,7 @@ pub(crate) const TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Returns the default if the leader does not respond. `migration` may be empty.
 pub(crate) async fn read(client: &Client, migration: &str) -> v1::GetObservationsResponse {
-    let request = v1::GetObservationsRequest { migration: migration.to_owned() };
+    let request = v1::GetObservationsRequest { migration: migration.to_owned(), ..Default::default() };
     client.with_deadline(TIMEOUT).observations(request).await.unwrap_or_default()
 }
 

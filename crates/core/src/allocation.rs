@@ -29,6 +29,8 @@ pub struct AllocationRequest {
     pub linked_hubs: Vec<HubName>,
     /// The hub that DPS assigned previously.
     pub current_hub: Option<HubName>,
+    /// The reprovisioning policy gives a moved device its initial twin.
+    pub resets_twin: bool,
     /// Labels that the stamp must have to receive a new device.
     pub stamp_labels: Labels,
     /// The route whose stamp receives a new device.

@@ -3,6 +3,7 @@
 use crate::disconnect::Trial;
 use crate::doubt::Mark;
 use crate::migration::{Memo, MigrationSpec, Nudge, Rollback, TrafficUpdate};
+use crate::risk::RiskKinds;
 use crate::topology::edit::TopologyEdit;
 use crate::{
     ChunkNo, DeviceId, Epoch, Evidence, EvidenceSource, HubName, HubNo, Labels, MigrationNo, Origin,
@@ -183,6 +184,10 @@ pub enum MigrationAction {
     RecordUnreadable(Vec<HubNo>),
     /// See [`crate::migration::Migration::merge_memo`]. Requires feature level 8.
     Remember(Memo),
+    /// Accepts risks, and takes the inner action in the same step. Requires feature level 11.
+    ///
+    /// With it, `Resume` is valid in every open phase.
+    Accepting(RiskKinds, Box<MigrationAction>),
 }
 
 /// Members to add. They share one source and one target.

@@ -42,6 +42,12 @@ pub enum Doubt {
         target: HubNo,
     },
     Marked(Mark),
+    /// The device uses its mapped hub, but this migration has redirected it. Only messages are at risk, so
+    /// [`Doubt::of`] never returns this.
+    Leaving {
+        migration: MigrationNo,
+        since: Timestamp,
+    },
 }
 
 impl Doubt {
@@ -62,9 +68,25 @@ impl Doubt {
         doubt.or_else(|| mapping.standing_mark().filter(is_online).map(Self::Marked))
     }
 
+    /// Returns the doubt that concerns only messages. See [`Migration::holds_messages`].
+    #[inline]
+    pub fn of_messages(migrations: &Migrations, mapping: &Mapping) -> Option<Self> {
+        let member = mapping.member?;
+        let migration = migrations.get(member.migration)?;
+        if !migration.holds_messages(&member, mapping.hub?) {
+            return None;
+        }
+        let since = match migration.head.phase {
+            Phase::RollingBack => migration.rollback_start()?,
+            _ => migration.wave(member.wave)?.state.flipped_at,
+        };
+        Some(Self::Leaving { migration: member.migration, since })
+    }
+
     pub fn since(self) -> Timestamp {
         match self {
             Self::Switched { since, .. }
+            | Self::Leaving { since, .. }
             | Self::Returning { since, .. }
             | Self::Marked(Mark { since, .. }) => since,
         }

@@ -6,7 +6,7 @@
 
 use crate::member_check::EnrollmentPolicy;
 use crate::reconcile::{ObservedIdentity, ObservedRegistration};
-use crate::risk::RiskKind;
+use crate::risk::{RiskKind, RiskKinds};
 use crate::{HubName, HubNo, Topology};
 
 #[derive(Debug, Clone, Default)]
@@ -23,16 +23,27 @@ pub struct Hop {
     pub deletes_record: bool,
     /// Lookups name the destination before the device is there.
     pub switches_first: bool,
+    pub belongings: Belongings,
+}
+
+/// What a device has at its origin, and DPS does not move.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Belongings {
     pub is_edge: bool,
     pub has_parent: bool,
     pub has_modules: bool,
+    pub queued_messages: u64,
+    /// A connected device receives its messages. One that uses HTTPS never shows as connected.
+    pub is_connected: bool,
 }
 
 /// A hub, and the device's identity there.
-#[derive(Debug, Clone, Copy, Default)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct HopEnd {
     pub health: Health,
     pub identity: ObservedIdentity,
+    /// The hub has answered that its tier has no twins.
+    pub lacks_twins: bool,
 }
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -160,8 +171,9 @@ impl Hop {
         let is_offered = may_register && !hides_destination;
         let knows_origin = self.record != Record::Absent && !self.deletes_record;
         let is_disabled = self.is_disabled || self.origin.identity == ObservedIdentity::Disabled;
-        let may_have_twin = self.origin.identity != ObservedIdentity::Missing;
-        let carries_twin = knows_origin && !policy.resets_twin;
+        let may_have_twin = self.origin.identity != ObservedIdentity::Missing && !self.origin.lacks_twins;
+        let carries_twin = knows_origin && !policy.resets_twin && !self.destination.lacks_twins;
+        let Belongings { is_edge, has_parent, has_modules, queued_messages, is_connected } = self.belongings;
         let replaces_twin = knows_origin && self.destination.identity.status().is_some();
         let conditions = [
             (RiskKind::DestinationDown, self.destination.health.is_down_as_destination()),
@@ -169,9 +181,10 @@ impl Hop {
             (RiskKind::TwinNotCarried, can_move && may_have_twin && !carries_twin),
             (RiskKind::TwinOverwritten, can_move && replaces_twin),
             (RiskKind::WritesLost, self.switches_first && replaces_twin),
-            (RiskKind::IotEdge, self.is_edge),
-            (RiskKind::IotEdgeChild, self.has_parent),
-            (RiskKind::Modules, self.has_modules && !self.is_edge),
+            (RiskKind::IotEdge, is_edge),
+            (RiskKind::IotEdgeChild, has_parent),
+            (RiskKind::Modules, has_modules && !is_edge),
+            (RiskKind::QueuedMessages, queued_messages > 0 && !is_connected),
             (RiskKind::Revoked, is_disabled && !is_enrollment_disabled),
             (RiskKind::EnrollmentDisabled, *is_enrollment_disabled),
             (RiskKind::KeepsHub, !can_move && !is_enrollment_disabled),
@@ -188,10 +201,44 @@ impl Hop {
         self.risks().contains(&risk)
     }
 
-    /// Returns true if Berth must not make DPS send the device to its destination now.
+    /// Returns true if redirecting the device could cost it data that still exists.
+    pub fn can_lose(&self) -> bool {
+        let Enrollment { policy, is_unknown, is_disabled, .. } = &self.enrollment;
+        // Berth does not move these devices, so a fleet with revoked ones, or with fixed host names, needs no flag.
+        let stays = policy.keeps_hub || *is_unknown || *is_disabled || self.has(RiskKind::Revoked);
+        // A boxed device has no identity yet. Neither has one that has just left, while DPS still names its origin.
+        let has_nothing = self.origin.identity == ObservedIdentity::Missing || self.deletes_record;
+        !stays && !has_nothing && self.record != Record::Destination
+    }
+
+    /// Returns the risks that need consent. Read the origin's identity first.
+    pub fn losses(&self) -> RiskKinds {
+        if !self.can_lose() {
+            return RiskKinds::NONE;
+        }
+        let losses = RiskKinds::from_iter(self.risks()) & RiskKinds::LOSSES;
+        // Without a hub credential, a boxed device looks like one whose record is gone. Boxed stock would need a flag.
+        let may_be_boxed = self.record == Record::Absent && self.origin.identity == ObservedIdentity::Unknown;
+        if may_be_boxed { losses - RiskKind::TwinNotCarried.into() } else { losses }
+    }
+
+    /// Returns those of the `guarded` risks that the device waits for. `is_unread` says that a read has failed.
     ///
-    /// Twin risks hold no device, because the loss can be intended. Once lookups have switched, DPS must follow them
-    /// even to a hub that is down.
+    /// Unlike [`Self::losses`], this includes the messages that a connected device has yet to receive.
+    pub fn awaited(&self, guarded: RiskKinds, is_unread: bool) -> RiskKinds {
+        let mut awaited = self.losses();
+        if self.can_lose() && self.belongings.queued_messages > 0 {
+            awaited |= RiskKind::QueuedMessages.into();
+        }
+        if self.can_lose() && is_unread {
+            awaited |= RiskKind::NotChecked.into();
+        }
+        awaited & guarded
+    }
+
+    /// Returns true if no consent lets Berth send the device to its destination now.
+    ///
+    /// Once lookups have switched, DPS must follow them even to a hub that is down.
     pub fn is_held(&self) -> bool {
         let would_strand = matches!(self.destination.health, Health::Unresponsive | Health::OutOfMessages)
             && !self.switches_first

@@ -53,3 +53,5 @@ pub const RETIRED_ELSEWHERE: u32 = 10;
 pub const READ_THROUGH_DEFAULT: u32 = 11;
 /// [`crate::Command::SetMark`].
 pub const MARKS: u32 = 11;
+/// A new migration has [accepted risks](crate::migration::MigrationHead::accepted), and its spec can have a disconnect nudge.
+pub const CONSENT: u32 = 11;

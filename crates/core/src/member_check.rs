@@ -14,11 +14,14 @@
 //!
 //! A check that leaves Berth nothing to do makes the member [wait](MemberCheck::waits) for its device or an operator.
 //!
-//! A member is *held* if Berth must not redirect it yet: it is revoked, or lookups have not switched and its destination
-//! does not work. The *origin* is the hub that the device leaves, so a rollback swaps origin and destination.
+//! Unless the migration needs no consent, `ReadLosses` follows `ReadIdentity`, and `ConfirmEmptyQueue` can precede the write.
+//!
+//! A member is *held* if Berth must not redirect it yet: it is revoked, it has a risk that is not accepted, or lookups have
+//! not switched and its destination does not work. The *origin* is the hub that the device leaves, so a rollback swaps origin and destination.
 //!
 //! The caller must run at most one check per member, and finish its actions before it starts the next.
 
+mod consent;
 mod group;
 mod guard;
 mod lost_hub;
@@ -32,8 +35,8 @@ use std::time::Duration;
 
 use guard::Guard;
 use reasons::{
-    CANNOT_DELETE, CONFIRMING, DEFERRED, DRIFT, IDENTITY_REFUSED, IDENTITY_UNREAD, NOT_LINKED, REFUSED,
-    REGISTERING, REGISTRATION_FAILED, SOURCE_MAY_BE_LOST, THIRD_HUB, TWIN_NOT_CARRIED, UNAUTHORIZED,
+    CANNOT_DELETE, CONFIRMING, DEFERRED, DRIFT, NOT_LINKED, REFUSED, REGISTERING, REGISTRATION_FAILED,
+    SOURCE_MAY_BE_LOST, THIRD_HUB, TWIN_NOT_CARRIED, UNAUTHORIZED,
 };
 
 use crate::hop::Record as HopRecord;
@@ -43,15 +46,19 @@ use crate::reconcile::{
 use crate::risk::RiskKind;
 use crate::{HubName, MemberEvent, Topology};
 
+pub use consent::{HOLD_PATIENCE, Hold};
 pub use reasons::{
     DEVICE_OFFLINE, ENROLLMENT_DISABLED, GROUP_ELSEWHERE, GROUP_WITHOUT_HOOK, HUB_NOT_OFFERED, Hindrance,
-    KEEPS_HUB, NOT_ENROLLED, NOT_RETURNED, NUDGE_UNANSWERED, RETIRED, REVOKED, WRITE_REFUSED,
+    IDENTITY_REFUSED, IDENTITY_UNREAD, KEEPS_HUB, NOT_ENROLLED, NOT_RETURNED, NUDGE_UNANSWERED, RETIRED,
+    REVOKED, WRITE_REFUSED,
 };
 pub use state::{
     CachedEnrollment, EnrollmentPolicy, GroupLever, KnownHub, KnownHubs, LeaderKnowledge, MoveDirection,
     MoveState, RequiredChange,
 };
-pub use steps::{CheckAction, CheckFailure, CheckObservation, CheckRequest, ObservedEnrollment, PollResult};
+pub use steps::{
+    CheckAction, CheckFailure, CheckObservation, CheckRequest, HubReadings, ObservedEnrollment, PollResult,
+};
 
 /// Interval at which an enrollment is read again, in case another tool has overwritten it.
 const REREAD_INTERVAL: Duration = Duration::from_secs(300);
@@ -69,6 +76,12 @@ pub struct MemberCheck {
     /// Set for a member of a group.
     group: Option<GroupLever>,
     guard: Guard,
+    /// See [`LeaderKnowledge::held_for`].
+    held_for: Duration,
+    /// See [`HubReadings::unread`].
+    unread: Option<Hindrance>,
+    /// True if a poll has shown that an immediate rollback must bring the device back.
+    is_found_away: bool,
     /// The individual enrollment, while the check waits for the identity.
     observed: Option<Box<ObservedEnrollment>>,
     /// True if this check has read the keys for a write. DPS may replace the keys if a write omits them.
@@ -89,8 +102,16 @@ pub struct MemberCheck {
 
 impl MemberCheck {
     pub fn start(member: MoveState, known: LeaderKnowledge) -> (Self, Vec<CheckAction>) {
-        let LeaderKnowledge { enrollment, has_hook, hubs, lag_left, is_restored, has_unconfirmed_write } =
-            known;
+        let LeaderKnowledge {
+            enrollment,
+            has_hook,
+            hubs,
+            lag_left,
+            is_restored,
+            has_unconfirmed_write,
+            guarded,
+            held_for,
+        } = known;
         let cached = enrollment.filter(|(cached, age)| match cached {
             // Another tool may overwrite the enrollment. A disabled member is held as revoked only while its enrollment
             // is enabled, and the cache does not show that.
@@ -109,7 +130,10 @@ impl MemberCheck {
             enrollment: cached.as_ref().map(|(enrollment, _)| enrollment.clone()),
             is_cached: cached.is_some(),
             group: None,
-            guard: Guard::new(member, hubs),
+            guard: Guard::new(member, hubs, guarded),
+            held_for,
+            unread: None,
+            is_found_away: false,
             observed: None,
             is_prepared: false,
             is_restored,
@@ -168,11 +192,12 @@ impl MemberCheck {
     /// Handles the result of the current request. An observation that does not fit the request ends the check.
     pub fn observe(&mut self, topology: &Topology, observation: CheckObservation) -> Vec<CheckAction> {
         use CheckObservation::{
-            Changed, Done, Enrollment, Failed, Group, Identity, NoEnrollment, NotLinked, Polled, Registration,
+            Changed, Done, Enrollment, Failed, Group, Hubs, Identity, NoEnrollment, NotLinked, Polled,
+            Registration,
         };
         use CheckRequest::{
-            DeleteRegistration, Poll, PrepareWrite, ReadEnrollment, ReadGroup, ReadIdentity,
-            ReadRegistration, Record, ReserveRegistration, WriteEnrollment,
+            ConfirmEmptyQueue, DeleteRegistration, Poll, PrepareWrite, ReadEnrollment, ReadGroup,
+            ReadIdentity, ReadLosses, ReadRegistration, Record, ReserveRegistration, WriteEnrollment,
         };
 
         let Some(request) = self.request.take() else { return Vec::new() };
@@ -199,20 +224,22 @@ impl MemberCheck {
             (ReadIdentity(hub), Failed { .. }) if self.guard.is_lost(hub) => {
                 self.on_identity(topology, ObservedIdentity::Unknown)
             }
+            (ReadLosses(_), Hubs(readings)) => self.on_hubs(topology, *readings),
+            (ConfirmEmptyQueue(_), observation) => self.on_queue(&observation),
             (ReadIdentity(_), Identity(identity)) => self.on_identity_at_source(identity),
             (_, Failed { failure, problem, retry_after }) => {
                 self.on_failure(request, &failure, problem, retry_after)
             }
             (ReadEnrollment, Enrollment(observed)) => self.on_enrollment(topology, observed),
             (ReadEnrollment, NoEnrollment) => self.send(ReadGroup),
-            (ReadGroup, Group(lever)) => self.on_group(lever),
+            (ReadGroup, Group { lever, resets_twin }) => self.on_group(lever, resets_twin),
             (ReadEnrollment, NotLinked) => {
                 self.cache(CachedEnrollment::NoLever(NOT_LINKED));
                 self.block(NOT_LINKED);
             }
             (ReserveRegistration, Done) => self.on_reserved(),
             (PrepareWrite { .. }, Done) => self.on_prepared(),
-            (Record(MemberEvent::Instructed), Done) if self.is_prepared => self.send(WriteEnrollment),
+            (Record(MemberEvent::Instructed), Done) if self.is_prepared => self.on_instructed(),
             (WriteEnrollment, Done) => self.on_written(),
             (Poll, Polled { result, may_be_stale }) if self.confirms_return() => {
                 self.on_return_poll(&result, may_be_stale)
@@ -259,9 +286,10 @@ impl MemberCheck {
             RequiredChange::Write => true,
             RequiredChange::Impossible(_) => false,
             // Berth can move a device without a write: an instruction starts its nudges, and deleting its record frees
-            // it from a lost hub. Neither must happen to a revoked device.
+            // it from a lost hub. Neither must happen to a held device, and a rollback must not nudge one either.
             RequiredChange::Nothing | RequiredChange::Webhook => {
-                self.member.needs_instruction() || may_delete_record
+                let is_guarded_return = self.member.direction.is_rollback() && !self.guard.guarded.is_empty();
+                self.member.needs_instruction() || may_delete_record || is_guarded_return
             }
         };
         if self.guard.needs_identity(redirects) {
@@ -274,7 +302,15 @@ impl MemberCheck {
     /// Continues with the identity at the hub that the device leaves.
     fn on_identity(&mut self, topology: &Topology, identity: ObservedIdentity) {
         self.guard.hop.origin.identity = identity;
-        let is_spared = self.guard.hop.is_held() || self.guard.has_returned(self.guard.origin);
+        if self.needs_losses() {
+            return self.send(CheckRequest::ReadLosses(self.guard.origin));
+        }
+        self.direct(topology);
+    }
+
+    /// Continues once the hubs have been read.
+    fn direct(&mut self, topology: &Topology) {
+        let is_spared = self.guard.is_held() || self.guard.has_returned(self.guard.origin);
         // The history warns of a lost twin only if the move will lose it. A held member does not move, and DPS carries
         // the twin from a lost hub that works again.
         if self.guard.hop.has(RiskKind::TwinNotCarried) && !is_spared {
@@ -282,6 +318,7 @@ impl MemberCheck {
         }
         match self.observed.take() {
             Some(observed) => self.direct_individual(topology, &observed),
+            None if self.is_found_away => self.fetch_back(),
             None => self.direct_group_member(),
         }
     }
@@ -289,7 +326,7 @@ impl MemberCheck {
     fn direct_individual(&mut self, topology: &Topology, observed: &ObservedEnrollment) {
         let ObservedEnrollment { policy, registration, verdict, .. } = observed;
         let member = self.member;
-        if self.guard.hop.is_held() {
+        if self.guard.is_held() {
             // Berth does not redirect a held member. If the device has moved anyway, lookups must still follow it.
             return match verdict {
                 Verdict::Moved(event) => self.send(CheckRequest::Record(*event)),
@@ -486,11 +523,20 @@ impl MemberCheck {
             // An immediate rollback has switched lookups, but DPS still has the device at another hub. Calls to it fail
             // until it registers again.
             PollResult::Drift(drift) if drift.theirs.hub.is_some() => {
-                self.show(Some(reasons::not_returned(self.member.migration)));
-                self.nudge(false);
+                // Only this poll shows that a member of a group has left its source, and so has something to lose.
+                if self.group.is_some() && !self.guard.guarded.is_empty() {
+                    self.is_found_away = true;
+                    return self.send(CheckRequest::ReadIdentity(self.guard.origin));
+                }
+                self.fetch_back();
             }
             PollResult::Drift(_) | PollResult::NoHub(_) => self.await_return(REGISTRATION_FAILED),
         }
+    }
+
+    fn fetch_back(&mut self) {
+        self.show(Some(reasons::not_returned(self.member.migration)));
+        self.nudge(false);
     }
 
     /// Ends a rollback if the failed registration has left the device at its source.
@@ -536,7 +582,7 @@ impl MemberCheck {
     ) {
         self.stays_due = true;
         let is_write = request == CheckRequest::WriteEnrollment;
-        let reads_identity = matches!(request, CheckRequest::ReadIdentity(_));
+        let reads_identity = matches!(request, CheckRequest::ReadIdentity(_) | CheckRequest::ReadLosses(_));
         // The device may have reached the target before its enrollment was restored, and only this poll would show
         // that. The rollback therefore repeats the poll after any kind of failure.
         if request == CheckRequest::Poll && self.confirms_return() {
@@ -652,7 +698,11 @@ impl MemberCheck {
 
     /// Replaces the member's reason if a risk of its hop is the cause.
     fn explain_risks(&mut self) {
-        if let Some(reason) = self.guard.hindrance() {
+        let reason = self.guard.hindrance();
+        if !self.guard.awaited.is_empty() {
+            return self.explain_hold(reason);
+        }
+        if let Some(reason) = reason {
             self.block(reason);
         }
     }

@@ -6,6 +6,7 @@
 //! number of devices at one revision. [`crate::Mapping::effective`] applies the flips on read.
 
 mod conflict;
+mod consent;
 mod enrollment;
 mod lost;
 mod member;
@@ -23,6 +24,7 @@ mod waves;
 
 pub use crate::decide::{LEVEL_6_NEEDED, pause_after_restore};
 pub use conflict::Conflict;
+pub use consent::accept_command;
 pub(crate) use enrollment::controlling_scope;
 pub use enrollment::is_without_lever;
 pub use member::{Member, MemberOutcome, MemberPhase, MemberTally, MoveKind};

@@ -1,10 +1,12 @@
 //! The findings of a plan. Programs decide by a finding's kind and severity, and never by its text.
 
 mod affected;
+mod kinds;
 mod overlap;
 mod unreachable;
 
 pub use self::affected::Affected;
+pub use self::kinds::RiskKinds;
 pub use self::overlap::open_migrations;
 pub use self::unreachable::{Outlook, Switch};
 use crate::DeviceId;
@@ -105,6 +107,8 @@ pub struct Risk {
     pub commands: Vec<String>,
     /// The commands that restore what those change.
     pub undo_commands: Vec<String>,
+    /// The kinds that an operator has yet to accept because of this finding.
+    pub accept: RiskKinds,
 }
 
 impl Risk {
@@ -118,6 +122,7 @@ impl Risk {
             text: text.into(),
             commands: Vec::new(),
             undo_commands: Vec::new(),
+            accept: RiskKinds::NONE,
         }
     }
 

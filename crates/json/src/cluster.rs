@@ -10,6 +10,7 @@ use crate::format::{each, millis, text, time};
 use crate::history::HistoryExtent;
 use crate::names::Name;
 use crate::risk::Risk;
+use crate::verdict;
 
 documents! {
     /// The cluster as the serving node sees it.
@@ -45,7 +46,7 @@ documents! {
         leader_changes: u64 = status.leader_changes,
         since_leader_change_ms: Option<u64> = status.since_leader_change.as_ref().map(millis),
         fullest: Vec<PlaceFill> = each(&status.fullest, PlaceFill::new),
-        migrations: Vec<MigrationSummary> = each(&status.migrations, MigrationSummary::new),
+        migrations: Vec<MigrationSummary> = each(&status.migrations, |migration| MigrationSummary::new(migration, observed)),
     }
 
     Node(node: &v1::Node) {
@@ -115,18 +116,16 @@ documents! {
             place.capacity.and_then(|max| ((place.devices + place.reserved) * 100).checked_div(max)),
     }
 
-    MigrationSummary(migration: &v1::MigrationSummary) {
+    MigrationSummary(migration: &v1::MigrationSummary, observed: &v1::GetObservationsResponse) {
         id: u64 = migration.id,
         phase: String = migration.phase.clone(),
         members: BTreeMap<String, u64> = migration.members.clone(),
-        /// The obstacle that needs an operator. Only the command line sets it.
+        /// The obstacle that needs an operator, if any. This field and the next need the role `viewer`.
         #[serde(skip_serializing_if = "Option::is_none")]
-        #[schemars(skip)]
-        blocker: Option<Risk> = None,
-        /// Only the command line sets it.
+        blocker: Option<Risk> = verdict::blocker(observed, &format!("migrations/{}", migration.id)),
+        /// Present if no device has arrived for five minutes.
         #[serde(skip_serializing_if = "std::ops::Not::not")]
-        #[schemars(skip)]
-        stalled: bool = false,
+        stalled: bool = verdict::is_stalled(observed, &format!("migrations/{}", migration.id)),
     }
 
     /// The caller as the serving node identifies it.

@@ -46,4 +46,5 @@ pub mod reconcile;
 pub mod risk;
 pub mod standstill;
 pub mod topology;
+mod verdict;
 pub mod waiting;

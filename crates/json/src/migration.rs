@@ -14,7 +14,8 @@ use crate::next_steps;
 use crate::progress::{self, Progress, Returns};
 use crate::risk::Risk;
 use crate::standstill::Standstill;
-use crate::waiting::{Reason, Waiting, blocker};
+use crate::verdict;
+use crate::waiting::{Reason, Waiting};
 
 /// Values of [`MigrationChange::done`]. Scripts depend on them.
 pub mod done {
@@ -92,19 +93,17 @@ documents! {
     }
 
     /// A migration in a list.
-    ListedMigration(migration: &v1::Migration) {
+    ListedMigration(migration: &v1::Migration, observed: &v1::GetObservationsResponse) {
         #[serde(flatten)]
         migration: Migration = Migration::new(migration),
         /// Time of the last history entry.
         since: Option<String> = time(migration.history.last().and_then(|change| change.time)),
-        /// The obstacle that needs an operator. Only the command line sets it.
+        /// The obstacle that needs an operator, if any.
         #[serde(skip_serializing_if = "Option::is_none")]
-        #[schemars(skip)]
-        blocker: Option<Risk> = None,
-        /// Only the command line sets it.
+        blocker: Option<Risk> = verdict::blocker(observed, &migration.name),
+        /// Present if no device has arrived for five minutes.
         #[serde(skip_serializing_if = "std::ops::Not::not")]
-        #[schemars(skip)]
-        stalled: bool = false,
+        stalled: bool = verdict::is_stalled(observed, &migration.name),
         #[serde(skip)]
         awaits_operator: bool = next_steps::awaited_command(migration).is_some(),
     }
@@ -114,9 +113,9 @@ documents! {
         #[serde(flatten)]
         migration: Migration = Migration::new(migration),
         /// The obstacle that needs an operator, if any.
-        blocker: Option<Risk> = blocker(observed, &waiting),
+        blocker: Option<Risk> = observed.blocker.as_ref().map(Risk::new),
         /// Set if the migration has stalled, or waits for an operator.
-        standstill: Option<Standstill> = Standstill::of(migration, observed, blocker(observed, &waiting).is_some()),
+        standstill: Option<Standstill> = Standstill::of(migration, observed),
         /// The time of the last arrival, if one has happened since `watched_since`.
         last_arrival: Option<String> = time(observed.last_arrival),
         /// The time since which the leader has watched the running migration.
@@ -190,6 +189,8 @@ documents! {
         overcommit: bool = spec.overcommit,
         automatic: bool = spec.automatic,
         source_lost: bool = spec.source_lost,
+        /// The risks that the migration has accepted so far.
+        accept: Vec<String> = spec.accept.clone(),
         ramp: Option<Ramp> = spec.ramp.as_ref().map(Ramp::new),
     }
 
@@ -427,6 +428,12 @@ pub fn phase_start(migration: &v1::Migration) -> Option<&v1::MigrationPhaseChang
 pub fn is_running(migration: &v1::Migration) -> bool {
     use v1::MigrationPhase::{Moving, RollingBack, Settling};
     matches!(migration.phase(), Moving | Settling | RollingBack)
+}
+
+/// Returns true if the leader may have a verdict about the migration. An outage can hold an automatic start.
+pub fn may_be_blocked(migration: &v1::Migration) -> bool {
+    use v1::MigrationPhase::{Paused, Staged};
+    is_running(migration) || matches!(migration.phase(), Paused | Staged)
 }
 
 /// Returns true once a rollback or a cancellation has begun.

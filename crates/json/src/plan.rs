@@ -228,6 +228,7 @@ pub fn evacuation_spec(request: &v1::EvacuateRequest) -> v1::MigrationSpec {
         overcommit: request.overcommit,
         automatic: true,
         source_lost: request.source_lost,
+        accept: request.accept.clone(),
         ramp: Some(v1::MigrationRamp {
             nudge_method: request.nudge_method.clone(),
             nudge_property: request.nudge_property.clone(),

@@ -55,6 +55,22 @@ impl Progress {
     }
 }
 
+/// Counts the members that Azure could confirm at the target, but has not.
+pub fn awaited_members(migration: &v1::Migration) -> u64 {
+    let progress = Progress::of(migration);
+    let outcomes = migration.outcomes.unwrap_or_default();
+    // A cut-over settles its members without DPS. A handover leaves them behind.
+    let behind_without_dps =
+        if is_cut_over(migration) { 0 } else { outcomes.not_told.min(migration.without_lever) };
+    progress
+        .members
+        .saturating_sub(progress.confirmed + progress.without_dps + behind_without_dps + left(&outcomes))
+}
+
+fn left(outcomes: &v1::MemberOutcomes) -> u64 {
+    outcomes.diverted.saturating_add(outcomes.changed_elsewhere).saturating_add(outcomes.removed)
+}
+
 /// The progress of a rollback.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, JsonSchema)]
 pub struct Returns {
@@ -137,7 +153,6 @@ pub fn caveats(migration: &v1::Migration) -> Vec<String> {
     let (progress, outcomes) = (Progress::of(migration), migration.outcomes.unwrap_or_default());
     let list =
         |outcome: &str| format!("`berth migrate members {} {outcome}` lists them", number(&migration.name));
-    let left = outcomes.diverted.saturating_add(outcomes.changed_elsewhere).saturating_add(outcomes.removed);
     let counted = [
         (
             migration.unreachable,
@@ -150,7 +165,7 @@ pub fn caveats(migration: &v1::Migration) -> Vec<String> {
         ),
         (outcomes.stragglers, format!("left behind as stragglers; {}", list("--outcome straggler"))),
         (
-            left,
+            left(&outcomes),
             format!(
                 "no longer in the migration, which neither moves nor returns them; {}",
                 list("--outcome changed-elsewhere --outcome diverted --outcome removed")

@@ -1,6 +1,6 @@
 //! The findings of the check that precedes every move.
 
-pub use berth_core::risk::RiskKind;
+pub use berth_core::risk::{RiskKind, RiskKinds};
 use berth_proto::convert::risk_message;
 use berth_proto::v1::{self, RiskSeverity};
 
@@ -22,6 +22,8 @@ documents! {
         commands: Vec<String> = risk.commands.clone(),
         /// Shell commands that restore the settings from before the move.
         undo_commands: Vec<String> = risk.undo_commands.clone(),
+        /// The kinds that an operator has yet to accept because of this finding. Empty for an estimate.
+        accept: Vec<String> = risk.accept.clone(),
     }
 }
 
@@ -33,6 +35,11 @@ impl Risk {
 
     pub fn is(&self, kind: RiskKind) -> bool {
         self.kind == kind.name()
+    }
+
+    /// Returns the kinds in `accept`, without those of later releases.
+    pub fn unaccepted(&self) -> RiskKinds {
+        RiskKinds::known(&self.accept)
     }
 
     pub fn has_severity(&self, severity: RiskSeverity) -> bool {

@@ -25,12 +25,8 @@ pub struct Standstill {
 }
 
 impl Standstill {
-    /// `is_blocked` says that the status names a blocker.
-    pub fn of(
-        migration: &v1::Migration,
-        observed: &v1::GetObservationsResponse,
-        is_blocked: bool,
-    ) -> Option<Self> {
+    pub fn of(migration: &v1::Migration, observed: &v1::GetObservationsResponse) -> Option<Self> {
+        let is_blocked = observed.blocker.is_some();
         if !is_running(migration) {
             return None;
         }
@@ -68,7 +64,7 @@ impl Standstill {
 
 /// Returns true if a list marks the migration as stalled. It agrees with the migration's own status.
 pub fn is_stalled(migration: &v1::Migration, observed: &v1::GetObservationsResponse) -> bool {
-    Standstill::of(migration, observed, false).is_some_and(|standstill| standstill.stalled)
+    Standstill::of(migration, observed).is_some_and(|standstill| standstill.stalled)
 }
 
 fn release_choice(migration: &v1::Migration, is_blocked: bool) -> Option<String> {

@@ -4,8 +4,6 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use berth_core::member_check::Hindrance;
-use berth_core::risk::{self, RiskKind};
-use berth_proto::convert::risk_message;
 use berth_proto::v1;
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -13,7 +11,6 @@ use v1::{MemberPhase, MigrationPhase};
 
 use crate::migration::{is_cut_over, is_running, is_undone, number};
 use crate::names::words;
-use crate::risk::Risk;
 
 /// Number of members after which sampling stops.
 const SAMPLE_SIZE: u32 = 1_000;
@@ -37,21 +34,6 @@ impl Waiting {
         let others = if self.members > 1 { " and others" } else { "" };
         format!("{}{others}: {}", self.example, self.reason)
     }
-}
-
-/// Returns the obstacle that every view of a migration shows first. Members count if at least half of the sample is blocked.
-pub fn blocker(observed: &v1::GetObservationsResponse, waiting: &[Waiting]) -> Option<Risk> {
-    if let Some(blocker) = &observed.blocker {
-        return Some(Risk::new(blocker));
-    }
-    let count = |is_blocked| {
-        waiting.iter().filter(|group| group.is_blocked == is_blocked).map(|group| group.members).sum::<u32>()
-    };
-    if count(true) < count(false) {
-        return None;
-    }
-    let group = waiting.iter().find(|group| group.is_blocked)?;
-    Some(Risk::new(&risk_message(risk::Risk::new(RiskKind::Other, group.describe()))))
 }
 
 /// Returns the most frequent reason, and the most frequent one that needs an operator.

@@ -20,13 +20,8 @@ use self::reason::step_reason;
 use self::select::SelectorScan;
 use self::settle::SettleBackoff;
 use self::throttle::StepThrottle;
-use crate::arrivals::canaries::Canaries;
-use crate::arrivals::uninstructed::UninstructedArrivals;
-use crate::groups::pointing::AdvisedGroups;
 use crate::members::{ACTOR, propose};
 use crate::moves::Moves;
-use crate::status::arrivals::Arrivals;
-use crate::status::idle_rollback::IdleRollbacks;
 
 /// Maximum wait between rounds while the directory is unchanged.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -37,11 +32,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(200);
 /// The leader task that advances migrations through their phases.
 pub struct Driver {
     directory: Directory,
-    rollbacks: Arc<IdleRollbacks>,
-    arrivals: Arc<Arrivals>,
-    uninstructed: Arc<UninstructedArrivals>,
-    canaries: Arc<Canaries>,
-    advised: Arc<AdvisedGroups>,
+    moves: Arc<Moves>,
     clock: Arc<dyn Clock>,
     /// Extra wait after the DNS TTL of a Traffic Manager change.
     traffic_margin: Duration,
@@ -61,20 +52,16 @@ enum StepOutcome {
 }
 
 impl Driver {
-    pub fn new(moves: &Moves, traffic_margin: Duration) -> Self {
+    pub fn new(moves: Arc<Moves>, traffic_margin: Duration) -> Self {
         let term = &moves.leader.term;
         Self {
             directory: term.directory.clone(),
-            rollbacks: Arc::clone(&moves.rollbacks),
-            arrivals: Arc::clone(&moves.arrivals),
-            uninstructed: Arc::clone(&moves.uninstructed),
-            canaries: Arc::clone(&moves.canaries),
-            advised: Arc::clone(&moves.advised),
             clock: Arc::clone(&term.clock),
             traffic_margin,
             scans: BTreeMap::new(),
             next_chunks: BTreeMap::new(),
             backoffs: BTreeMap::new(),
+            moves,
         }
     }
 
@@ -89,7 +76,8 @@ impl Driver {
                     positions.borrow_and_update();
                     tokio::select! {
                         _ = positions.changed() => {}
-                        () = self.uninstructed.has_cleared.notified() => {}
+                        () = self.moves.uninstructed.has_cleared.notified() => {}
+                        () = self.moves.switches.has_checked.notified() => {}
                         () = self.clock.idle(POLL_INTERVAL) => {}
                     }
                 }
@@ -100,8 +88,8 @@ impl Driver {
 
     /// Takes one step in each migration, so that a large one does not delay the others.
     async fn run_round(&mut self) -> StepOutcome {
-        self.arrivals.sample();
-        self.advised.remember().await;
+        self.moves.arrivals.sample();
+        self.moves.advised.remember().await;
         let snapshot = self.directory.newest();
         let now = Timestamp(self.clock.now_ms());
         let is_active = |no: &MigrationNo| {
@@ -112,11 +100,16 @@ impl Driver {
         self.backoffs.retain(|no, _| is_active(no));
         let todo = snapshot.migrations().open().filter_map(|migration| {
             let head = &migration.head;
-            let next = due_step(&snapshot, migration, now, self.canaries.late(&snapshot, migration));
+            let next = due_step(&snapshot, migration, now, self.moves.canaries.late(&snapshot, migration));
             if matches!(
                 next,
                 NextStep::Propose(MigrationAction::Release(_) | MigrationAction::Complete { .. })
-            ) && self.canaries.hold(&snapshot, migration).is_some()
+            ) && self.moves.canaries.hold(&snapshot, migration).is_some()
+            {
+                return None;
+            }
+            if matches!(next, NextStep::Propose(MigrationAction::Start { .. } | MigrationAction::Release(_)))
+                && !self.moves.may_switch(migration)
             {
                 return None;
             }
@@ -131,7 +124,7 @@ impl Driver {
             );
             if is_ending
                 && (self.is_in_traffic_margin(migration, now)
-                    || self.uninstructed.holds(snapshot.topology(), migration))
+                    || self.moves.uninstructed.holds(snapshot.topology(), migration))
             {
                 return None;
             }

@@ -6,7 +6,7 @@
 //! ```text
 //! plan     survey
 //! start    stage → driver → worker
-//! read     member (the enrollment and the identity), member/groups, member/hubs
+//! read     member (the enrollment, and the twins at both hubs), member/groups, member/hubs
 //! write    the member is recorded as instructed → berth_reconcile::Enrollments
 //! nudge    nudge, nudge/disconnect
 //! wait     worker/watch → member/signs
@@ -31,7 +31,7 @@
 //! | Module | Purpose |
 //! |---|---|
 //! | `members`, `stage` | Read and commit members, and add them to a migration |
-//! | `status` | Why members wait, which quota limits them, and whether a rollback is idle |
+//! | `status` | Why members wait, which quota limits them, whether a rollback is idle, and whether the move is blocked |
 //! | `groups` | Counts the devices of enrollment groups, and tells the operator how to point them |
 //! | `member` | Performs the reads that the state machine requests |
 //! | `split_groups` | Finds the enrollment groups that will undo a move |
@@ -40,6 +40,7 @@
 //! | `omitted` | Counts the devices that the move of a hub or a tenant has omitted |
 //! | `survey` | Finds the risks of a planned move |
 //! | `moves` | Builds the parts above for one term |
+//! | `switches` | Checks the target and DPS before a cut-over switches a wave |
 //! | `traffic` | Switches Traffic Manager endpoints |
 //! | `driver`, `worker` | Advance each migration through its phases, and move its members |
 //! | `migrator` | The entry point |
@@ -87,6 +88,7 @@ mod split_groups;
 mod stage;
 mod status;
 mod survey;
+mod switches;
 mod traffic;
 mod worker;
 
@@ -94,4 +96,5 @@ pub use groups::pointing::name_groups;
 pub use members::chunk_members;
 pub use migrator::{Migrator, MoveProblems};
 pub use stage::{Stager, StagingError, StagingOrder};
+pub use status::verdict::Verdict;
 pub use traffic::arm::ArmClient;

@@ -14,13 +14,14 @@ use berth_azure::hub::{ConnectionState, Twin};
 use berth_core::member_check::{CheckFailure, CheckObservation, MoveState, ObservedEnrollment, PollResult};
 use berth_core::migration::{Canary, Member, Memo};
 use berth_core::reconcile::{NoHubReason, ObservedIdentity, VerifyTrigger, judge_member_enrollment};
+use berth_core::risk::RiskKinds;
 use berth_core::{DeviceId, Epoch, HubNo, ScopeNo, Status};
 use berth_reconcile::{
-    DPS_OPERATIONS, DeviceQuery, DriftAspect, EnrollmentUpdate, Finding, HubHealth, Priority, QueryError,
-    QueryResult, RegistrationIds, Term, Verifier, has_destination,
+    DPS_OPERATIONS, DeviceQuery, DriftAspect, EnrollmentUpdate, Finding, HubHealth, MemberReading, Priority,
+    QUERY_DEVICES_MAX, QueryError, QueryResult, RegistrationIds, Term, Verifier, has_destination,
 };
 
-use crate::members::remember;
+use crate::members::{PendingMember, member_rows, remember};
 
 /// Equals the call timeout. A shorter wait would only repeat the call at the same cost.
 const RESPONSE_WAIT_MAX: Duration = Duration::from_secs(10);
@@ -80,8 +81,16 @@ impl MemberSteps {
     }
 
     /// Reads a member's identity at `hub`. A revocation or its end is stored, so that lookups and the next leader know it.
-    pub async fn read_member_identity(&self, device: &DeviceId, hub: HubNo) -> QueryResult<CheckObservation> {
-        let (identity, twin) = match self.health.twin_before_move(device, hub).await {
+    ///
+    /// Leaves the rest of the answer in `reading`, for [`Self::read_member_losses`].
+    pub async fn read_member_identity(
+        &self,
+        device: &DeviceId,
+        hub: HubNo,
+        needs_consent: bool,
+        reading: &mut MemberReading,
+    ) -> QueryResult<CheckObservation> {
+        *reading = match self.health.read_origin(device, hub, needs_consent).await {
             Err(error) if error.cause.is_closed_hub() => {
                 let QueryError { problem, retry_after, .. } = error;
                 return Ok(CheckObservation::Failed {
@@ -92,12 +101,13 @@ impl MemberSteps {
             }
             result => result?,
         };
+        let identity = reading.end.identity;
         let mapping = self.term.mapping(device)?.ok_or_else(QueryError::superseded)?;
-        if let Some(twin) = twin
+        if let Some(twin) = &reading.twin
             && let Some(member) = mapping.member
             && hub == member.source
         {
-            sample_canary(&self.term, device, member, &twin).await?;
+            sample_canary(&self.term, device, member, twin).await?;
         }
         let is_untouched =
             mapping.hub == Some(hub) && mapping.member.is_some_and(|member| !member.is_instructed);
@@ -119,6 +129,33 @@ impl MemberSteps {
             self.verifier.verify_identity(device).await;
         }
         Ok(CheckObservation::Identity(identity))
+    }
+
+    /// Reads what a member could lose of the `guarded` kinds. `reading` is from its `origin`.
+    pub async fn read_member_losses(
+        &self,
+        member: &PendingMember,
+        origin: HubNo,
+        reading: MemberReading,
+        guarded: RiskKinds,
+    ) -> QueryResult<CheckObservation> {
+        let PendingMember { chunk, position, device, state, .. } = member;
+        let next = || {
+            let snapshot = self.term.directory.newest();
+            let rows = member_rows(&snapshot, state.migration, *chunk, *position).flatten();
+            let pending =
+                rows.filter(|row| MoveState::pending(snapshot.migrations(), &row.mapping).is_some());
+            pending.map(|row| row.device).take(QUERY_DEVICES_MAX).collect()
+        };
+        let hubs = (origin, state.arrival_hub());
+        let readings = self.health.read_losses(device, hubs, reading, guarded, next).await?;
+        Ok(CheckObservation::Hubs(Box::new(readings)))
+    }
+
+    pub async fn confirm_empty_queue(&self, device: &DeviceId, hub: HubNo) -> QueryResult<CheckObservation> {
+        let MemberReading { belongings, unread, .. } = self.health.read_origin(device, hub, true).await?;
+        let is_empty = belongings.queued_messages == 0 && unread.is_none();
+        Ok(if is_empty { CheckObservation::Done } else { CheckObservation::Changed })
     }
 
     /// Reserves budget for the device's registration if requested, and reads the keys that the write must include.

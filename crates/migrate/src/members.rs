@@ -3,6 +3,7 @@
 use berth_consensus::directory::Directory;
 use berth_core::member_check::{MoveDirection, MoveState};
 use berth_core::migration::{Member, Memo};
+use berth_core::risk::RiskKinds;
 use berth_core::{
     ChunkNo, Command, DeviceId, Epoch, Mapping, MigrationAction, MigrationNo, MigrationStep, Outcome,
     Proposal, Rejection, Revision,
@@ -15,19 +16,21 @@ use berth_store::machine::{RowDamage, Snapshot};
 /// The actor recorded for automatic steps.
 pub const ACTOR: &str = berth_core::history::OWN_ACTOR;
 
-/// A migration whose members are moving. A new direction, wave or nudge makes it a different value, which restarts the passes.
+/// A migration whose members are moving. A new direction, wave, nudge or consent makes it a different value, which restarts the passes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ActiveMigration {
     pub no: MigrationNo,
     pub direction: MoveDirection,
+    /// See [`berth_core::migration::Migration::guarded`].
+    pub guarded: Option<RiskKinds>,
     released_waves: u16,
     nudge_revision: Option<Revision>,
 }
 
 impl ActiveMigration {
-    /// Returns true if the migration equals `earlier`, apart from its released waves.
+    /// Returns true if the migration equals `earlier`, apart from its released waves and its consent.
     pub fn continues(self, earlier: Self) -> bool {
-        Self { released_waves: earlier.released_waves, ..self } == earlier
+        Self { released_waves: earlier.released_waves, guarded: earlier.guarded, ..self } == earlier
     }
 
     pub fn is_current(self, directory: &Directory) -> bool {
@@ -41,6 +44,7 @@ pub fn active_migrations(snapshot: &Snapshot) -> Vec<ActiveMigration> {
         Some(ActiveMigration {
             no: migration.head.no,
             direction,
+            guarded: migration.guarded(),
             released_waves: migration.head.released,
             nudge_revision: migration.nudge_revision(),
         })

@@ -5,9 +5,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use berth_core::hop::Health;
-use berth_core::member_check::Hindrance;
+use berth_core::member_check::{GROUP_ELSEWHERE, Hindrance};
 use berth_core::migration::{Migration, Phase};
-use berth_core::risk::{Risk, RiskKind};
+use berth_core::risk::{Risk, RiskKind, RiskKinds};
 use berth_core::{DeviceId, Epoch, HubName, HubNo, MigrationNo, ScopeName};
 use berth_edge::audit::AuditLog;
 use berth_edge::tasks::Task;
@@ -28,6 +28,7 @@ use crate::omitted::left_behind::left_behind;
 use crate::split_groups;
 use crate::status::arrivals::ArrivalHistory;
 use crate::status::idle_rollback::ROLLBACK_IDLE_AFTER;
+use crate::status::verdict::Verdict;
 use crate::survey::survey_move;
 use crate::traffic::TrafficSwitcher;
 use crate::traffic::arm::ArmClient;
@@ -77,13 +78,13 @@ impl Migrator {
         arm: Option<ArmClient>,
         traffic_margin: Duration,
         audit: AuditLog,
-    ) -> [(&'static str, Task); 9] {
+    ) -> [(&'static str, Task); 10] {
         let arm = arm.map(Arc::new);
         let switch_traffic = move |moves: Arc<Moves>| {
             TrafficSwitcher::new(Arc::clone(&moves.leader.term), arm.clone(), audit.clone()).run()
         };
         [
-            ("migration-driver", self.task(move |moves| Driver::new(&moves, traffic_margin).run())),
+            ("migration-driver", self.task(move |moves| Driver::new(moves, traffic_margin).run())),
             ("migration-workers", self.task(move_members)),
             ("moves-without-dps", self.task(|moves| follow_members(Arc::clone(&moves.leader)))),
             ("traffic", self.task(switch_traffic)),
@@ -93,6 +94,7 @@ impl Migrator {
                 self.task(|moves| StragglerChecks::new(&moves.leader, Arc::clone(&moves.uninstructed)).run()),
             ),
             ("uninstructed-arrivals", self.task(async |moves| moves.uninstructed.run().await)),
+            ("blocked-migrations", self.task(async |moves| moves.count_blocked().await)),
             ("canaries", self.task(async |moves| moves.canaries.run().await)),
             (
                 "split-groups",
@@ -104,25 +106,36 @@ impl Migrator {
     /// Finds the risks of a planned move. Only the leader calls Azure. A follower finds what the directory shows.
     pub fn survey(&self, request: peer::SurveyMove) -> BoxFuture<'_, peer::MoveSurveyed> {
         let moves = self.moves().unwrap_or_else(|| Moves::new(self.reconciler.without_term(), &self.doctor));
-        Box::pin(async move {
-            survey_move(&moves.leader, &moves.groups, &moves.advised, &moves.plan_queries, request).await
-        })
+        Box::pin(async move { survey_move(&moves, request).await })
+    }
+
+    /// Returns the outage that keeps a cut-over from switching its next wave, unless `accepts` has its kind.
+    pub fn switch_obstacle(&self, no: MigrationNo, accepts: RiskKinds) -> BoxFuture<'_, Option<Risk>> {
+        Box::pin(async move { self.moves()?.switch_obstacle(no, accepts).await })
     }
 
     /// Returns the reason why each member has not settled, if this node leads and knows one.
     pub fn blocked_reasons(&self, members: &[(DeviceId, Epoch)]) -> Vec<Option<Hindrance>> {
         let Some(moves) = self.moves() else { return vec![None; members.len()] };
+        let snapshot = self.reconciler.directory.newest();
+        let mut withheld = BTreeMap::new();
         let reason = |(device, epoch): &(DeviceId, Epoch)| {
-            let of_nudge =
-                moves.disconnects.hook_wait(device).or_else(|| moves.nudges.failure(device, *epoch));
-            moves.reasons.get(device, *epoch, of_nudge)
+            let reason = moves.reason(device, *epoch)?;
+            if reason.kind != GROUP_ELSEWHERE.kind {
+                return Some(reason);
+            }
+            let no = snapshot.device(device).ok()??.member?.migration;
+            let text = withheld.entry(no).or_insert_with(|| moves.holds.of(no).withheld(no));
+            Some(text.as_ref().map_or(reason, |text| GROUP_ELSEWHERE.because(text)))
         };
         members.iter().map(reason).collect()
     }
 
     /// Returns true if the migration is in an immediate rollback that waits only for its devices.
     pub fn is_rollback_idle(&self, no: MigrationNo) -> bool {
-        self.moves().is_some_and(|moves| moves.rollbacks.is_idle(no, ROLLBACK_IDLE_AFTER))
+        self.moves().is_some_and(|moves| {
+            moves.rollbacks.is_idle(no, ROLLBACK_IDLE_AFTER) && moves.holds.of(no).by_kind.is_empty()
+        })
     }
 
     pub fn arrivals(&self, no: MigrationNo) -> Option<ArrivalHistory> {
@@ -177,14 +190,17 @@ impl Migrator {
         })
     }
 
-    /// Returns the finding that holds a migration.
-    pub async fn blocker(&self, snapshot: &Snapshot, migration: &Migration) -> Option<Risk> {
-        let moves = self.moves()?;
-        moves
-            .groups
-            .blocker(snapshot.topology(), migration)
-            .await
-            .or_else(|| moves.canaries.blocker(snapshot, migration))
+    /// Says whether a migration is blocked. Only the leader knows.
+    pub fn verdict<'a>(&'a self, snapshot: &'a Snapshot, migration: &'a Migration) -> BoxFuture<'a, Verdict> {
+        Box::pin(async move {
+            let Some(moves) = self.moves() else { return Verdict::default() };
+            moves.verdict(snapshot, migration).await
+        })
+    }
+
+    /// Names the groups that a migration waits for.
+    pub async fn group_blocker(&self, snapshot: &Snapshot, migration: &Migration) -> Option<Risk> {
+        self.moves()?.group_blocker(snapshot, migration).await
     }
 
     /// Counts the canaries that have arrived, and those that have connected.
@@ -218,6 +234,8 @@ impl Migrator {
         let elsewhere = term.as_ref().map_or(0, |term| devices_elsewhere(term).len());
         let disabled = term.map_or(0, |term| term.azure.markers.count());
         self.reconciler.metrics.set_devices(counted + elsewhere as u64, disabled as u64);
+        let blocked = self.moves().map_or(0, |moves| *moves.blocked_count.lock());
+        self.reconciler.metrics.set_blocked_migrations(blocked);
         self.reconciler.sample_metrics();
     }
 

@@ -2,7 +2,10 @@
 
 use std::sync::Arc;
 
+use berth_core::member_check::Hindrance;
+use berth_core::{DeviceId, Epoch};
 use berth_reconcile::{Doctor, Leader};
+use parking_lot::Mutex;
 
 use crate::arrivals::canaries::Canaries;
 use crate::arrivals::uninstructed::UninstructedArrivals;
@@ -12,10 +15,13 @@ use crate::member::groups::Groups;
 use crate::nudge::Nudges;
 use crate::nudge::disconnect::Disconnects;
 use crate::status::arrivals::Arrivals;
+use crate::status::holds::Holds;
 use crate::status::idle_rollback::IdleRollbacks;
 use crate::status::quota_waits::QuotaWaits;
 use crate::status::reasons::Reasons;
+use crate::status::verdict::Samples;
 use crate::survey::twins::PlanQueries;
+use crate::switches::Switches;
 
 pub struct Moves {
     pub leader: Arc<Leader>,
@@ -31,6 +37,11 @@ pub struct Moves {
     pub arrivals: Arc<Arrivals>,
     pub rollbacks: Arc<IdleRollbacks>,
     pub plan_queries: PlanQueries,
+    pub holds: Holds,
+    pub switches: Switches,
+    pub samples: Samples,
+    /// The number of blocked migrations, as of a few seconds ago.
+    pub blocked_count: Mutex<u64>,
 }
 
 impl Moves {
@@ -55,10 +66,20 @@ impl Moves {
             arrivals: Arc::new(Arrivals::new(Arc::clone(&leader), Arc::clone(&quota_waits))),
             quota_waits,
             plan_queries: PlanQueries::default(),
+            holds: Holds::new(Arc::clone(term)),
+            switches: Switches::default(),
+            samples: Samples::default(),
+            blocked_count: Mutex::default(),
             disconnects,
             reasons,
             rollbacks,
             leader,
         })
+    }
+
+    /// Returns the reason why a member has not settled, if the leader knows one.
+    pub fn reason(&self, device: &DeviceId, epoch: Epoch) -> Option<Hindrance> {
+        let of_nudge = self.disconnects.hook_wait(device).or_else(|| self.nudges.failure(device, epoch));
+        self.reasons.get(device, epoch, of_nudge)
     }
 }

@@ -15,13 +15,13 @@ use std::time::Duration;
 
 use berth_core::hop::{Enrollment, Health, Hop, Record};
 use berth_core::plan::PLAN_ENROLLMENTS_MAX;
-use berth_core::risk::{Affected, Risk, RiskKind};
+use berth_core::risk::{Affected, Risk, RiskKind, RiskKinds};
 use berth_core::{DeviceId, Hub, HubName, HubNo, Mapping, MigrationNo, ScopeNo, Status, counted};
 use berth_io::az;
 use berth_proto::convert::risk_message;
 use berth_proto::{internal as peer, v1};
 use berth_reconcile::{
-    FailureCause, GroupRow, HubHealth, Leader, QueryError, QueryResult, RegistrationIds, Term, twin_identity,
+    FailureCause, GroupRow, HubHealth, QueryError, QueryResult, RegistrationIds, Term, twin_identity,
 };
 use berth_store::machine::Snapshot;
 use futures_util::future::{OptionFuture, join_all};
@@ -33,7 +33,9 @@ use self::twins::PlanQueries;
 use crate::groups::pointing::AdvisedGroups;
 use crate::member::groups::{GroupSearch, Groups};
 use crate::member::hubs::PROBES_MAX;
+use crate::moves::Moves;
 use crate::omitted::left_behind::drifted_to;
+use crate::status::holds::Holds;
 
 /// Time limit for a survey. It must be shorter than a follower's timeout for forwarded calls.
 const TIME_LIMIT: Duration = Duration::from_secs(4);
@@ -60,6 +62,7 @@ struct MoveSurvey<'a> {
     hub_health: &'a HubHealth,
     groups: &'a Groups,
     advised: &'a AdvisedGroups,
+    holds: &'a Holds,
     queries: &'a PlanQueries,
     snapshot: Snapshot,
     request: peer::SurveyMove,
@@ -92,39 +95,75 @@ struct Member<'s> {
     messages: Option<u64>,
 }
 
-pub async fn survey_move(
-    leader: &Leader,
-    groups: &Groups,
-    advised: &AdvisedGroups,
-    queries: &PlanQueries,
-    request: peer::SurveyMove,
-) -> peer::MoveSurveyed {
-    let time_limit = if request.is_urgent { URGENT_TIME_LIMIT } else { TIME_LIMIT };
-    let snapshot = leader.term.directory.newest();
-    let topology = snapshot.topology();
-    let scopes = topology.scopes().map(|scope| (scope.no, dps::ScopeReads::default())).collect();
-    let twin_reads = topology.hubs().map(|hub| (hub.no, Semaphore::new(CONCURRENCY_MAX))).collect();
-    let survey = MoveSurvey {
-        term: &leader.term,
-        ids: &leader.ids,
-        hub_health: &leader.health,
-        groups,
-        advised,
-        queries,
-        scopes,
-        twin_reads,
-        silent_hubs: Mutex::default(),
-        snapshot,
-        request,
-        time_limit,
-        started_at: leader.term.clock.monotonic(),
-        deadline: leader.term.clock.instant() + time_limit,
-        gaps: Mutex::default(),
-    };
-    survey.run().await
+impl Member<'_> {
+    fn losses(&self) -> RiskKinds {
+        // A rollback has nothing to bring back if DPS has no record of the device, whatever copy the target has.
+        let is_rollback = self.mapping.member.is_some_and(|member| member.source == self.destination.no);
+        if is_rollback && self.hop.record == Record::Absent { RiskKinds::NONE } else { self.hop.losses() }
+    }
+
+    /// Returns true if the device is revoked, and a pointed group may move it all the same.
+    fn may_escape_revocation(&self) -> bool {
+        self.hop.has(RiskKind::Revoked) && (self.hop.enrollment.is_group || self.dps_error.is_some())
+    }
 }
 
-impl MoveSurvey<'_> {
+pub async fn survey_move(moves: &Moves, request: peer::SurveyMove) -> peer::MoveSurveyed {
+    MoveSurvey::new(moves, request).run().await
+}
+
+/// Finds only the risks in [`RiskKinds::OUTAGES`]. It reads no device at a hub.
+pub async fn survey_outages(moves: &Moves, request: peer::SurveyMove) -> Vec<Risk> {
+    let survey = MoveSurvey::new(moves, request);
+    let destinations = survey.hubs(survey.request.pairs.iter().map(|pair| &pair.to));
+    let read_dps = async |sampled| {
+        let mut member = survey.sampled_member(sampled)?;
+        member.dps_error = survey.in_time(survey.read_dps(&member)).await.err();
+        Some(member)
+    };
+    let (_, members) = tokio::join!(
+        biased;
+        join_all(destinations.iter().map(|hub| survey.probe(hub))),
+        join_all(survey.request.sample.iter().map(read_dps)),
+    );
+    let mut risks = survey.dps_risks(&Vec::from_iter(members.into_iter().flatten()));
+    let mut down = Affected::default();
+    for hub in destinations.into_iter().filter(|hub| survey.health(hub).is_down_as_destination()) {
+        down.destinations.insert(hub.name.clone());
+    }
+    if !down.destinations.is_empty() {
+        survey.find_spent_destinations(&mut down);
+        risks.insert(0, down.into_risk(RiskKind::DestinationDown));
+    }
+    risks
+}
+
+impl<'a> MoveSurvey<'a> {
+    fn new(moves: &'a Moves, request: peer::SurveyMove) -> Self {
+        let leader = &moves.leader;
+        let time_limit = if request.is_urgent { URGENT_TIME_LIMIT } else { TIME_LIMIT };
+        let snapshot = leader.term.directory.newest();
+        let topology = snapshot.topology();
+        Self {
+            term: &leader.term,
+            ids: &leader.ids,
+            hub_health: &leader.health,
+            groups: &moves.groups,
+            advised: &moves.advised,
+            holds: &moves.holds,
+            queries: &moves.plan_queries,
+            scopes: topology.scopes().map(|scope| (scope.no, dps::ScopeReads::default())).collect(),
+            twin_reads: topology.hubs().map(|hub| (hub.no, Semaphore::new(CONCURRENCY_MAX))).collect(),
+            silent_hubs: Mutex::default(),
+            snapshot,
+            request,
+            time_limit,
+            started_at: leader.term.clock.monotonic(),
+            deadline: leader.term.clock.instant() + time_limit,
+            gaps: Mutex::default(),
+        }
+    }
+
     async fn run(&self) -> peer::MoveSurveyed {
         let request = &self.request;
         let origins = self.hubs(request.pairs.iter().map(|pair| &pair.from).chain(&request.evacuated));
@@ -156,8 +195,11 @@ impl MoveSurvey<'_> {
         }
         let mut members = Vec::from_iter(members.into_iter().flatten());
         for member in &mut members {
-            member.hop.has_modules = with_modules.contains(member.device.as_str());
+            member.hop.belongings.has_modules = with_modules.contains(member.device.as_str());
             self.add_hub_facts(&mut member.hop, Some(member.origin), member.destination);
+            let revoked =
+                if member.may_escape_revocation() { RiskKind::Revoked.into() } else { RiskKinds::NONE };
+            self.holds.set_sampled(&member.device, member.destination.no, member.losses() | revoked);
         }
         if request.is_origin_lost {
             self.gaps.lock().retain(|facts, _| origins.iter().all(|hub| *facts != twins::devices_at(hub)));
@@ -187,15 +229,17 @@ impl MoveSurvey<'_> {
             origins_down: named(Health::is_down),
             origins_up: named(Health::is_up),
             in_groups: members.iter().filter(|member| member.hop.enrollment.is_group).count() as u32,
+            has_no_revoked_in_groups: members.len() as u64 == request.population
+                && !members.iter().any(Member::may_escape_revocation),
             without_keys: members.iter().filter(|member| member.lacks_keys).count() as u32,
         }
     }
 
     /// Returns `None` if the directory no longer has the device or its hubs.
-    async fn read_member(&self, sampled: &peer::SampledMember) -> Option<Member<'_>> {
+    fn sampled_member(&self, sampled: &peer::SampledMember) -> Option<Member<'_>> {
         let device = DeviceId::parse(&sampled.device_id).ok()?;
         let mapping = self.snapshot.device(&device).ok()??;
-        let mut member = Member {
+        Some(Member {
             origin: self.hub(&sampled.from)?,
             destination: self.hub(&sampled.to)?,
             hop: Hop {
@@ -209,7 +253,11 @@ impl MoveSurvey<'_> {
             lacks_keys: false,
             dps_error: None,
             messages: None,
-        };
+        })
+    }
+
+    async fn read_member(&self, sampled: &peer::SampledMember) -> Option<Member<'_>> {
+        let mut member = self.sampled_member(sampled)?;
         // DPS has the smallest budget, so the hubs do not wait for it.
         let (in_dps, mut at_origin, at_destination) = tokio::join!(
             self.in_time(self.read_dps(&member)),
@@ -238,7 +286,10 @@ impl MoveSurvey<'_> {
             Ok(twin) => {
                 member.hop.destination.identity = twin.as_ref().map(twin_identity).unwrap_or_default()
             }
-            Err(error) => self.note_gap(twins::overwritten_at(member.destination), &error),
+            Err(error) => {
+                member.hop.destination.lacks_twins = twins::is_not_in_tier(&error);
+                self.note_gap(twins::overwritten_at(member.destination), &error);
+            }
         }
         Some(member)
     }
@@ -267,9 +318,7 @@ impl MoveSurvey<'_> {
             affected.entry(kind).or_insert(devices);
         }
         if let Some(down) = affected.get_mut(&RiskKind::DestinationDown) {
-            let hubs = down.destinations.iter().filter_map(|name| self.hub(name.as_str()));
-            let spent = hubs.filter(|hub| self.health(hub) == Health::OutOfMessages);
-            down.out_of_messages = spent.map(|hub| hub.name.clone()).collect();
+            self.find_spent_destinations(down);
         }
         for (kind, devices) in &mut affected {
             let hubs =
@@ -290,10 +339,13 @@ impl MoveSurvey<'_> {
         }
         if enrollments.messages > 0 {
             let text = format!(
-                "about {} will stay on the old hub; let the devices receive them first",
+                "about {} would stay on the old hub; let the devices receive them first",
                 counted(enrollments.messages, "queued message")
             );
-            risks.push(Risk::new(RiskKind::QueuedMessages, text));
+            match risks.iter_mut().find(|risk| risk.kind == RiskKind::QueuedMessages) {
+                Some(risk) => risk.text = format!("{text}; {}", risk.text),
+                None => risks.push(Risk::new(RiskKind::QueuedMessages, text)),
+            }
         }
         for (facts, cause) in self.gaps.lock().iter() {
             // The budget sets the size of a sample. Only an empty sample shows a fault.
@@ -304,6 +356,12 @@ impl MoveSurvey<'_> {
             risks.push(Risk::new(kind, format!("Berth could not check {facts}: {}", cause.problem)));
         }
         risks
+    }
+
+    fn find_spent_destinations(&self, down: &mut Affected) {
+        let hubs = down.destinations.iter().filter_map(|name| self.hub(name.as_str()));
+        let spent = hubs.filter(|hub| self.health(hub) == Health::OutOfMessages);
+        down.out_of_messages = spent.map(|hub| hub.name.clone()).collect();
     }
 
     /// Groups the hops by risk. `read` is the number of members that were read in DPS.
@@ -331,6 +389,7 @@ impl MoveSurvey<'_> {
             for kind in member.hop.risks() {
                 let affected = by_kind.entry(kind).or_default();
                 affected.found += 1;
+                affected.is_loss |= member.losses().has(kind);
                 affected.sample_size = if FROM_DPS.contains(&kind) { read as usize } else { members.len() };
                 let estimate = Affected::extrapolate(affected.found.into(), affected.sample_size, population);
                 affected.devices = affected.devices.max(estimate.min(population));

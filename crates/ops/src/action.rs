@@ -15,13 +15,17 @@ pub enum Action {
     Seal,
     Start {
         accept_no_lever: bool,
+        accept: Vec<String>,
     },
     /// Releases the given wave, or else the next one.
     Release {
         wave: Option<u32>,
+        accept: Vec<String>,
     },
     Pause,
-    Resume,
+    Resume {
+        accept: Vec<String>,
+    },
     Cancel,
     RollBack(RollbackInput),
     SetNudge(NudgeInput),
@@ -65,12 +69,14 @@ pub struct RollbackInput {
     pub follow: bool,
     /// Replaces the migration's nudge.
     pub nudge: Option<NudgeInput>,
+    /// Further kinds of risk that the rollback may take. It holds the members that have any other.
+    pub accept: Vec<String>,
 }
 
 impl RollbackInput {
     fn into_message(self) -> v1::RollbackOptions {
         let nudge = self.nudge.and_then(NudgeInput::into_message);
-        v1::RollbackOptions { at_once: self.now, follow: self.follow, nudge }
+        v1::RollbackOptions { at_once: self.now, follow: self.follow, nudge, accept: self.accept }
     }
 
     pub async fn plan<C: Caller>(&self, caller: &C, name: &str) -> Result<RollbackPlan, C::Error> {
@@ -121,23 +127,23 @@ impl Action {
         }
         Ok(match self {
             Self::Seal => call!(SealMigrationRequest {}, |_| done::SEALED),
-            Self::Start { accept_no_lever } => {
-                call!(StartMigrationRequest { accept_no_lever }, |_| done::STARTED)
+            Self::Start { accept_no_lever, accept } => {
+                call!(StartMigrationRequest { accept_no_lever, accept }, |_| done::STARTED)
             }
-            Self::Release { wave } => {
+            Self::Release { wave, accept } => {
                 let wave = match wave {
                     Some(wave) => wave,
                     None => next_wave(&read::migration(caller, &name).await?),
                 };
-                call!(ReleaseWaveRequest { wave }, |_| done::released(wave))
+                call!(ReleaseWaveRequest { wave, accept }, |_| done::released(wave))
             }
             Self::Pause => call!(PauseMigrationRequest {}, |_| done::PAUSED),
-            Self::Resume => call!(ResumeMigrationRequest {}, |_| done::RESUMED),
+            Self::Resume { accept } => call!(ResumeMigrationRequest { accept }, |_| done::RESUMED),
             Self::Cancel => call!(CancelMigrationRequest {}, |after| done::cancelled(after)),
             Self::RollBack(input) => match input.into_message() {
                 // The audit log and the metrics name a plain rollback by this call.
-                v1::RollbackOptions { at_once, follow: false, nudge: None, .. } => {
-                    call!(RollBackMigrationRequest { at_once }, |_| done::ROLLING_BACK)
+                v1::RollbackOptions { at_once, follow: false, nudge: None, accept } => {
+                    call!(RollBackMigrationRequest { at_once, accept }, |_| done::ROLLING_BACK)
                 }
                 options => {
                     let options = Some(options);

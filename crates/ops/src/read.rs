@@ -56,6 +56,11 @@ pub async fn fleet_observations(
     caller.call(v1::GetObservationsRequest::default()).await.unwrap_or_default()
 }
 
+/// Returns the leader's verdicts about the open migrations. It fails without a leader.
+pub async fn verdicts<C: Caller>(caller: &C) -> Result<v1::GetObservationsResponse, C::Error> {
+    caller.call(v1::GetObservationsRequest { verdicts_only: true, ..Default::default() }).await
+}
+
 /// Like [`fleet_observations`], for a caller that has not read the status.
 pub async fn observe_fleet(caller: &impl Caller) -> v1::GetObservationsResponse {
     fleet_observations(caller, &caller.call(v1::StatusRequest {}).await.unwrap_or_default()).await

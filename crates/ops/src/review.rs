@@ -1,4 +1,4 @@
-//! The review that precedes every move. Each front end shows it, and asks a person if it needs consent.
+//! The review that precedes every move. Each front end shows it, and asks a person or refuses the move if it needs consent.
 //!
 //! A failed plan blocks no move. The review then says that nothing was checked.
 
@@ -7,7 +7,7 @@ use std::fmt::Display;
 use berth_json::format::each;
 use berth_json::migration::RollbackPlan;
 use berth_json::plan::{ENROLLMENTS_MAX, Unreachable};
-use berth_json::risk::{self, Risk};
+use berth_json::risk::{self, Risk, RiskKinds};
 use berth_proto::convert::{target_not_checked, target_warning};
 use berth_proto::v1::{self, CheckStatus};
 use schemars::JsonSchema;
@@ -20,7 +20,6 @@ pub trait Planner: Sync {
     fn plan(
         &self,
         start: v1::PlanMigrationStart,
-        nudge: Option<v1::Nudge>,
     ) -> impl Future<Output = Result<v1::PlanMigrationResponse, Self::Error>> + Send;
 }
 
@@ -37,6 +36,35 @@ pub struct Review {
     target_check: Option<v1::Check>,
 }
 
+/// The refusal of a move whose risks are not accepted.
+#[derive(Debug)]
+pub struct Unaccepted {
+    kinds: RiskKinds,
+    /// Names each kind with its devices.
+    pub risks: String,
+}
+
+impl Display for Unaccepted {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let Self { kinds, risks } = self;
+        write!(
+            f,
+            "the move has risks that are not accepted, so nothing has changed: {risks}; remove the causes, or add --accept {kinds}"
+        )
+    }
+}
+
+fn name_with_devices(risk: &Risk) -> String {
+    let examples = Vec::from_iter(risk.examples.iter().map(|device| format!("`{device}`"))).join(", ");
+    match risk.devices {
+        _ if examples.is_empty() => risk.kind.clone(),
+        devices if devices > risk.examples.len() as u64 => {
+            format!("{} (about {devices} devices, such as {examples})", risk.kind)
+        }
+        _ => format!("{} ({examples})", risk.kind),
+    }
+}
+
 impl Review {
     pub fn of_plan(planned: &Result<v1::PlanMigrationResponse, impl Display>) -> Self {
         match planned.as_ref().map(|response| &response.plan) {
@@ -50,13 +78,14 @@ impl Review {
     }
 
     /// Reviews the members that a migration has staged. Azure may have changed since its creation.
-    pub async fn of_staged(planner: &impl Planner, name: &str) -> Self {
+    pub async fn of_staged(planner: &impl Planner, name: &str, accept: &[String]) -> Self {
         let start = v1::PlanMigrationStart {
+            accept: accept.to_vec(),
             migration: name.to_owned(),
             enrollments_max: ENROLLMENTS_MAX,
             ..Default::default()
         };
-        Self::of_plan(&planner.plan(start, None).await)
+        Self::of_plan(&planner.plan(start).await)
     }
 
     pub fn of_rollback(planned: &Result<RollbackPlan, impl Display>) -> Self {
@@ -72,6 +101,29 @@ impl Review {
 
     pub fn needs_consent(&self) -> bool {
         self.risks.iter().any(|risk| risk.has_severity(v1::RiskSeverity::Problem))
+    }
+
+    /// Returns the losses that the plan has found in members, and that are not accepted.
+    pub fn losses(&self) -> RiskKinds {
+        self.unaccepted() & RiskKinds::LOSSES
+    }
+
+    /// Like [`Self::losses`], for a move that starts now. A cut-over also needs consent to switch during an outage.
+    pub fn before_start(&self) -> RiskKinds {
+        self.unaccepted() & (RiskKinds::LOSSES | RiskKinds::OUTAGES)
+    }
+
+    fn unaccepted(&self) -> RiskKinds {
+        self.risks.iter().map(Risk::unaccepted).collect()
+    }
+
+    /// Refuses the move unless `kinds` is empty. They come from [`Self::losses`] or [`Self::before_start`].
+    pub fn refuse(&self, kinds: RiskKinds) -> Result<(), Unaccepted> {
+        if kinds.is_empty() {
+            return Ok(());
+        }
+        let risks = kinds.iter().filter_map(|kind| self.risks.iter().find(|risk| risk.is(kind)));
+        Err(Unaccepted { kinds, risks: Vec::from_iter(risks.map(name_with_devices)).join(", ") })
     }
 
     /// Returns the reason why the target is not known to serve the devices, if any.

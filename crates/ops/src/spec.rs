@@ -57,6 +57,9 @@ pub struct SpecInput {
     /// Lets devices register at the target while the source is down. Valid only for an evacuation.
     #[serde(default)]
     pub source_lost: bool,
+    /// Kinds of risk that the move may take, such as `MODULES`.
+    #[serde(default)]
+    pub accept: Vec<String>,
 }
 
 /// Selects the devices that match every field that is set.
@@ -134,6 +137,7 @@ impl SpecInput {
         let waves = parse::waves(self.waves.iter().map(String::as_str));
         Ok(v1::MigrationSpec {
             source_lost: self.source_lost,
+            accept: self.accept,
             mode: self.mode.map_or(v1::MigrationMode::Handover.into(), Name::number),
             population: Some(population),
             target: Some(self.target.into_message()),
@@ -187,6 +191,7 @@ impl RampInput {
             abort: (rule != v1::AbortRule::default()).then_some(rule),
             nudge_method: self.nudge.unwrap_or_default(),
             nudge_property: self.nudge_property.unwrap_or_default(),
+            ..Default::default()
         })
     }
 }

@@ -2,6 +2,8 @@
 
 use std::num::NonZeroU32;
 
+use berth_core::levels;
+use berth_core::risk::RiskKinds;
 use berth_json::migration::{done, number};
 use berth_json::plan::{ENROLLMENTS_MAX, evacuation_spec};
 use berth_proto::method::Caller;
@@ -44,9 +46,20 @@ impl<E> From<E> for StartError<E> {
 
 impl NewMove {
     pub fn spec(&self) -> v1::MigrationSpec {
-        match &self.request {
+        let mut spec = match &self.request {
             Request::Create(request) => request.spec.clone().unwrap_or_default(),
             Request::Evacuate(request) => evacuation_spec(request),
+        };
+        if let Some(disconnect) = self.disconnect {
+            disconnect.add_to(&mut spec.ramp);
+        }
+        spec
+    }
+
+    /// Adds the kinds that a person has accepted. A yes to an evacuation stores none, because its rollback would keep them.
+    pub fn accept(&mut self, kinds: RiskKinds) {
+        if let Request::Create(request) = &mut self.request {
+            request.spec.get_or_insert_default().accept.extend(kinds.names());
         }
     }
 
@@ -57,7 +70,7 @@ impl NewMove {
             enrollments_max: ENROLLMENTS_MAX,
             ..Default::default()
         };
-        planner.plan(start, self.disconnect.and_then(Disconnect::message)).await
+        planner.plan(start).await
     }
 
     /// Creates the migration with its nudge.
@@ -67,13 +80,18 @@ impl NewMove {
         dry_run: bool,
     ) -> Result<Outcome, StartError<C::Error>> {
         self.check_options()?;
+        let (in_spec, later) = Disconnect::split(self.disconnect, caller).await?;
         let mut outcome = match self.request.clone() {
-            Request::Create(request) => {
+            Request::Create(mut request) => {
+                if let Some(disconnect) = in_spec {
+                    disconnect.add_to(&mut request.spec.get_or_insert_default().ramp);
+                }
                 let response =
                     caller.call(v1::CreateMigrationRequest { validate_only: dry_run, ..*request }).await?;
                 Outcome { done: done::CREATED.into(), header: response.header, migration: response.migration }
             }
-            Request::Evacuate(request) => {
+            Request::Evacuate(mut request) => {
+                request.disconnect_seconds = in_spec.map_or(0, |disconnect| disconnect.0.get());
                 let response =
                     caller.call(v1::EvacuateRequest { validate_only: dry_run, ..*request }).await?;
                 Outcome {
@@ -83,7 +101,7 @@ impl NewMove {
                 }
             }
         };
-        if let Some(disconnect) = self.disconnect
+        if let Some(disconnect) = later
             && let Some(migration) = &mut outcome.migration
         {
             *migration = disconnect.set(caller, &migration.name).await?;
@@ -106,13 +124,26 @@ impl NewMove {
     }
 }
 
-/// The disconnect nudge of a new migration, in seconds. A spec cannot hold it, so it is set right after the creation.
+/// The disconnect nudge of a new migration, in seconds.
 #[derive(Debug, Clone, Copy)]
 pub struct Disconnect(pub NonZeroU32);
 
 impl Disconnect {
-    pub fn message(self) -> Option<v1::Nudge> {
-        self.input().into_message()
+    /// Returns the disconnect either for the spec, or for [`Self::set`] after the creation.
+    ///
+    /// During a rolling upgrade, an older node would ignore it in a spec.
+    pub async fn split<C: Caller>(
+        disconnect: Option<Self>,
+        caller: &C,
+    ) -> Result<(Option<Self>, Option<Self>), C::Error> {
+        if disconnect.is_some() && caller.call(v1::StatusRequest {}).await?.feature_level < levels::CONSENT {
+            return Ok((None, disconnect));
+        }
+        Ok((disconnect, None))
+    }
+
+    pub fn add_to(self, ramp: &mut Option<v1::MigrationRamp>) {
+        ramp.get_or_insert_default().disconnect_seconds = self.0.get();
     }
 
     pub fn flag(self) -> String {
@@ -121,7 +152,9 @@ impl Disconnect {
 
     /// Fails before a migration is created that could not get the nudge.
     pub fn check<E>(self) -> Result<(), StartError<E>> {
-        nudge_from(self.message()).map(drop).map_err(|error| StartError::Refused(error.to_string()))
+        nudge_from(self.input().into_message())
+            .map(drop)
+            .map_err(|error| StartError::Refused(error.to_string()))
     }
 
     /// Returns the updated migration.

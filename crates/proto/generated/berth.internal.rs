@@ -730,6 +730,9 @@ pub struct DiskMigrationSpec {
     /// The leader deletes the members' registration records. Requires feature level 5.
     #[prost(bool, tag = "13")]
     pub is_source_lost: bool,
+    /// Names of the risks that were accepted at the creation. Requires feature level 11.
+    #[prost(string, repeated, tag = "14")]
+    pub accepted: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 /// Size and digest of a member set.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -871,6 +874,9 @@ pub struct DiskRamp {
     /// Desired property used for nudges instead of a method, or empty.
     #[prost(string, tag = "9")]
     pub nudge_property: ::prost::alloc::string::String,
+    /// Length of the disconnect nudge, or 0. Requires feature level 11.
+    #[prost(uint32, tag = "10")]
+    pub disconnect_seconds: u32,
 }
 /// A route switched to the target stamp.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -963,6 +969,16 @@ pub struct DiskMigrationHead {
     /// The hubs that Berth could not read when the move, or its rollback, started. Absence stands for all hubs.
     #[prost(message, optional, tag = "26")]
     pub unreadable_hubs: ::core::option::Option<DiskHubList>,
+    /// The accepted risks. Absent if the migration was created below feature level 11.
+    #[prost(message, optional, tag = "27")]
+    pub accepted: ::core::option::Option<DiskRiskKinds>,
+}
+/// A set of risks.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DiskRiskKinds {
+    /// Their names in the API.
+    #[prost(string, repeated, tag = "1")]
+    pub names: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 /// A list of hubs.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1065,6 +1081,9 @@ pub struct DiskPhaseChange {
 /// A migration command that lists no individual members.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct DiskMigrationVerb {
+    /// Risks that the operation also accepts. Requires feature level 11.
+    #[prost(message, optional, tag = "21")]
+    pub accepts: ::core::option::Option<DiskRiskKinds>,
     /// The operation.
     #[prost(
         oneof = "disk_migration_verb::Verb",
@@ -1710,6 +1729,9 @@ pub struct Verify {
     /// Epoch of the mapping that the lookup read.
     #[prost(uint64, tag = "2")]
     pub epoch: u64,
+    /// Set in `admit_write` for a cloud-to-device message.
+    #[prost(bool, tag = "3")]
+    pub is_message: bool,
 }
 /// An allocation hook call from DPS. The receiving node has checked the hook secret and does not forward it.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -1744,6 +1766,9 @@ pub struct Allocate {
         ::prost::alloc::string::String,
         ::prost::alloc::string::String,
     >,
+    /// The reprovisioning policy gives a moved device its initial twin.
+    #[prost(bool, tag = "9")]
+    pub resets_twin: bool,
 }
 /// Result of an allocation.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1938,6 +1963,9 @@ pub struct MoveSurveyed {
         ::prost::alloc::string::String,
         ::prost::alloc::string::String,
     >,
+    /// True if the sample is complete, and none of its revoked members belongs to a group.
+    #[prost(bool, tag = "8")]
+    pub has_no_revoked_in_groups: bool,
 }
 /// Learns missing registration IDs.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

@@ -361,6 +361,10 @@ pub struct Move {
     /// True during a rollback, which returns the device to `from`.
     #[prost(bool, tag = "6")]
     pub returning: bool,
+    /// True if the device may leave its hub at any time. A message then needs a lookup with the kind MESSAGE, which fails
+    /// unless the device is connected.
+    #[prost(bool, tag = "7")]
+    pub holds_messages: bool,
 }
 /// Identifies a device by its registration ID.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -6423,6 +6427,10 @@ pub enum ErrorReason {
     /// upgraded.
     /// Status: FAILED_PRECONDITION.
     FeatureLevelTooLow = 206,
+    /// The move has a risk that its operator has not accepted. Remove the cause, or retry with the kinds that the message
+    /// names in `accept`.
+    /// Status: FAILED_PRECONDITION.
+    RiskNotAccepted = 207,
 }
 impl ErrorReason {
     /// String value of the enum field names used in the ProtoBuf definition.
@@ -6511,6 +6519,7 @@ impl ErrorReason {
             Self::IssuerUnavailable => "ERROR_REASON_ISSUER_UNAVAILABLE",
             Self::HistoryTrimmed => "ERROR_REASON_HISTORY_TRIMMED",
             Self::FeatureLevelTooLow => "ERROR_REASON_FEATURE_LEVEL_TOO_LOW",
+            Self::RiskNotAccepted => "ERROR_REASON_RISK_NOT_ACCEPTED",
         }
     }
     /// Creates an enum from field names used in the ProtoBuf definition.
@@ -6596,6 +6605,7 @@ impl ErrorReason {
             "ERROR_REASON_ISSUER_UNAVAILABLE" => Some(Self::IssuerUnavailable),
             "ERROR_REASON_HISTORY_TRIMMED" => Some(Self::HistoryTrimmed),
             "ERROR_REASON_FEATURE_LEVEL_TOO_LOW" => Some(Self::FeatureLevelTooLow),
+            "ERROR_REASON_RISK_NOT_ACCEPTED" => Some(Self::RiskNotAccepted),
             _ => None,
         }
     }
@@ -6627,6 +6637,10 @@ pub struct Risk {
     /// Shell commands that restore the settings from before the move.
     #[prost(string, repeated, tag = "8")]
     pub undo_commands: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The kinds that an operator has yet to accept because of this finding. Until then, Berth holds the members, does not
+    /// switch a wave, or withholds `commands`. Empty for an estimate.
+    #[prost(string, repeated, tag = "9")]
+    pub accept: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 /// A limit that a migration waits for.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -6818,7 +6832,7 @@ pub struct MigrationTraffic {
     #[prost(string, tag = "6")]
     pub trouble: ::prost::alloc::string::String,
 }
-/// Specification of a migration. After creation, only its nudge can change.
+/// Specification of a migration. After creation, only its nudge and its accepted risks can change.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct MigrationSpec {
     /// Migration mode. The default is HANDOVER.
@@ -6859,6 +6873,10 @@ pub struct MigrationSpec {
     /// old identity stays on the source. Valid only for an evacuation. The credential needs RegistrationStatusWrite.
     #[prost(bool, tag = "12")]
     pub source_lost: bool,
+    /// Kinds of `Risk` that the move may take, such as `MODULES`. The leader holds each member that has another loss, unless
+    /// the move is an evacuation. A `Migration` shows all kinds that it has accepted so far. Ignored below feature level 11.
+    #[prost(string, repeated, tag = "13")]
+    pub accept: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     /// Devices to move.
     #[prost(oneof = "migration_spec::Population", tags = "2, 3")]
     pub population: ::core::option::Option<migration_spec::Population>,
@@ -6904,6 +6922,10 @@ pub struct MigrationRamp {
     /// the last value it handled, for example in a reported property, and register again only when the value changes.
     #[prost(string, tag = "5")]
     pub nudge_property: ::prost::alloc::string::String,
+    /// Nudges by a disconnect instead; see `Nudge.disconnect_seconds`. Requires feature level 11. A `Migration` shows it in
+    /// its own field.
+    #[prost(uint32, tag = "6")]
+    pub disconnect_seconds: u32,
 }
 /// Conditions that stop a migration automatically. At least one threshold is required.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -7360,6 +7382,9 @@ pub struct StartMigrationRequest {
     /// Automatic migrations, including evacuations, always accept such members.
     #[prost(bool, tag = "6")]
     pub accept_no_lever: bool,
+    /// Further risks to accept. See `MigrationSpec.accept`.
+    #[prost(string, repeated, tag = "7")]
+    pub accept: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 /// Response for `StartMigration`.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -7392,6 +7417,9 @@ pub struct ReleaseWaveRequest {
     /// Zero-based index of the wave. It must be the next wave, so a repeated call cannot release another one.
     #[prost(uint32, tag = "6")]
     pub wave: u32,
+    /// Further risks to accept. See `MigrationSpec.accept`.
+    #[prost(string, repeated, tag = "7")]
+    pub accept: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 /// Response for `ReleaseWave`.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -7450,6 +7478,9 @@ pub struct ResumeMigrationRequest {
     /// Revision that the migration must have. 0 disables the check.
     #[prost(uint64, tag = "5")]
     pub expected_revision: u64,
+    /// Further risks to accept. See `MigrationSpec.accept`. With this field, the migration need not be paused.
+    #[prost(string, repeated, tag = "6")]
+    pub accept: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 /// Response for `ResumeMigration`.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -7511,6 +7542,9 @@ pub struct RollBackMigrationRequest {
     /// Switches lookups of arrived members to the source without waiting to see them there.
     #[prost(bool, tag = "6")]
     pub at_once: bool,
+    /// Further risks to accept. See `MigrationSpec.accept`.
+    #[prost(string, repeated, tag = "7")]
+    pub accept: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 /// Response for `RollBackMigration`.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -7621,6 +7655,12 @@ pub struct EvacuateRequest {
     /// Lets devices register at the target while the source is down. See `MigrationSpec.source_lost`.
     #[prost(bool, tag = "12")]
     pub source_lost: bool,
+    /// Risks that a rollback may take. The evacuation itself needs no consent. See `MigrationSpec.accept`.
+    #[prost(string, repeated, tag = "13")]
+    pub accept: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Nudges by a disconnect instead. See `MigrationRamp.disconnect_seconds`.
+    #[prost(uint32, tag = "14")]
+    pub disconnect_seconds: u32,
 }
 /// Confirms that the evacuation exists and the source is closed. The leader continues in the background.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -7762,6 +7802,9 @@ pub struct PlanMigrationStart {
     /// is set, 0 skips all calls to Azure.
     #[prost(uint32, tag = "4")]
     pub enrollments_max: u32,
+    /// With `migration`, further risks that count as accepted.
+    #[prost(string, repeated, tag = "5")]
+    pub accept: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 /// Response for `PlanMigration`.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -8775,7 +8818,7 @@ pub mod migration_service_client {
             self.inner.unary(req, path, codec).await
         }
         /// Releases the first wave and enters the MOVING phase. In a cut-over, the wave maps to the target as of the
-        /// response's revision.
+        /// response's revision. It fails with RISK_NOT_ACCEPTED while that target or DPS is down, and so does `ReleaseWave`.
         pub async fn start_migration(
             &mut self,
             request: impl tonic::IntoRequest<super::StartMigrationRequest>,
@@ -8850,7 +8893,7 @@ pub mod migration_service_client {
                 .insert(GrpcMethod::new("berth.v1.MigrationService", "PauseMigration"));
             self.inner.unary(req, path, codec).await
         }
-        /// Resumes a paused migration.
+        /// Resumes a paused migration, or releases the members that wait for consent.
         pub async fn resume_migration(
             &mut self,
             request: impl tonic::IntoRequest<super::ResumeMigrationRequest>,
@@ -9154,7 +9197,7 @@ pub mod migration_service_server {
             tonic::Status,
         >;
         /// Releases the first wave and enters the MOVING phase. In a cut-over, the wave maps to the target as of the
-        /// response's revision.
+        /// response's revision. It fails with RISK_NOT_ACCEPTED while that target or DPS is down, and so does `ReleaseWave`.
         async fn start_migration(
             &self,
             request: tonic::Request<super::StartMigrationRequest>,
@@ -9178,7 +9221,7 @@ pub mod migration_service_server {
             tonic::Response<super::PauseMigrationResponse>,
             tonic::Status,
         >;
-        /// Resumes a paused migration.
+        /// Resumes a paused migration, or releases the members that wait for consent.
         async fn resume_migration(
             &self,
             request: tonic::Request<super::ResumeMigrationRequest>,
@@ -10204,6 +10247,9 @@ pub struct BalanceSpec {
     /// the minimum is one minute.
     #[prost(message, optional, tag = "5")]
     pub within: ::core::option::Option<::prost_types::Duration>,
+    /// Risks that each migration may take. See `MigrationSpec.accept`.
+    #[prost(string, repeated, tag = "6")]
+    pub accept: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 /// Request for `PlanBalance`.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -11010,6 +11056,9 @@ pub struct RollbackOptions {
     /// Replaces the migration's nudge. Unset keeps it.
     #[prost(message, optional, tag = "3")]
     pub nudge: ::core::option::Option<Nudge>,
+    /// Further risks to accept. See `MigrationSpec.accept`.
+    #[prost(string, repeated, tag = "4")]
+    pub accept: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 /// Request for `StartRollback`.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -11338,6 +11387,9 @@ pub struct GetObservationsRequest {
     /// A migration, in the form `migrations/NUMBER`. If empty, the findings concern the fleet.
     #[prost(string, tag = "1")]
     pub migration: ::prost::alloc::string::String,
+    /// Without `migration`, returns only the header and `verdicts`.
+    #[prost(bool, tag = "2")]
+    pub verdicts_only: bool,
 }
 /// Response for `GetObservations`.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -11360,7 +11412,7 @@ pub struct GetObservationsResponse {
     /// Number of those that their target has shown connected or active.
     #[prost(uint32, tag = "6")]
     pub canaries_connected: u32,
-    /// The finding that holds the migration, if any. `findings` does not repeat it.
+    /// The finding that blocks the migration until an operator acts, if any. `findings` does not repeat it.
     #[prost(message, optional, tag = "7")]
     pub blocker: ::core::option::Option<Risk>,
     /// Number of members without an identity. The counts of `Migration` omit them, because the move does not wait for them to register.
@@ -11397,6 +11449,25 @@ pub struct GetObservationsResponse {
     /// True if `retired_devices` is complete. False for a migration, and in a leader's first seconds.
     #[prost(bool, tag = "18")]
     pub retired_devices_counted: bool,
+    /// True if the migration waits only for members whose risks are not accepted.
+    #[prost(bool, tag = "19")]
+    pub awaits_consent: bool,
+    /// The open migrations that are blocked or stalled. Empty if the request names a migration.
+    #[prost(message, repeated, tag = "20")]
+    pub verdicts: ::prost::alloc::vec::Vec<MigrationVerdict>,
+}
+/// Whether a migration needs an operator.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct MigrationVerdict {
+    /// Migration name, in the form `migrations/NUMBER`.
+    #[prost(string, tag = "1")]
+    pub migration: ::prost::alloc::string::String,
+    /// See `GetObservationsResponse.blocker`.
+    #[prost(message, optional, tag = "2")]
+    pub blocker: ::core::option::Option<Risk>,
+    /// See `GetObservationsResponse.stalled`.
+    #[prost(bool, tag = "3")]
+    pub stalled: bool,
 }
 /// The retired devices of one hub. The hub has no identity for them, but they count against its capacity.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

@@ -44,6 +44,6 @@ pub fn nudge_from(message: Option<v1::Nudge>) -> Result<Option<Nudge>, ApiError>
 }
 
 pub fn rollback_from(message: Option<v1::RollbackOptions>) -> Result<Rollback, ApiError> {
-    let v1::RollbackOptions { at_once, follow, nudge } = message.unwrap_or_default();
+    let v1::RollbackOptions { at_once, follow, nudge, .. } = message.unwrap_or_default();
     Ok(Rollback { at_once, follows: follow, nudge: nudge_from(nudge)? })
 }

@@ -8,6 +8,7 @@
 
 pub mod api;
 mod back_off;
+pub mod belongings;
 pub mod client;
 mod dps;
 mod dps_failures;
@@ -15,6 +16,7 @@ mod enrollment_writer;
 pub mod errors;
 pub mod gate;
 pub mod hubs;
+pub mod id_list;
 pub mod listing;
 pub mod markers;
 pub mod pages;

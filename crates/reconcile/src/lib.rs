@@ -74,10 +74,12 @@ pub use azure::api::{
     AzureApi, BULK_WRITE_MAX, EnrollmentRecord, MayWrite, RefusedWrite, RegistrationRecord, SkippedWrites,
     WriteMethod, observe_identity, twin_identity,
 };
+pub use azure::belongings::twin_belongings;
 pub use azure::client::HttpAzureApi;
 pub use azure::errors::{AzureApiError, classify_error};
 pub use azure::gate::{BudgetStatus, DPS_OPERATIONS, Gate, Priority};
 pub use azure::hubs::{IdentityWrite, NudgeCall};
+pub use azure::id_list::{QUERY_DEVICES_MAX, query_of_devices};
 pub use azure::listing::{
     Allocation, Cursor, EXPECTED_PAGE_ROWS, EnrollmentRow, GroupRow, IdentityRow, Listing, RegistrationRow,
     id_hash,
@@ -103,7 +105,7 @@ pub use outcome::{
     FailureCause, Finding, HubRefusal, Proof, QueryError, QueryResult, RETRY_DELAY, Verification,
 };
 pub use probes::connections::ConnectionChecks;
-pub use probes::hub_health::HubHealth;
+pub use probes::hub_health::{HubHealth, MemberReading};
 pub use probes::outages::Outages;
 pub use reconciler::Reconciler;
 pub use reconciler::follower::exhausted_scope_hint;

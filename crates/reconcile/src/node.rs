@@ -70,7 +70,7 @@ impl NodeContext {
     }
 
     /// Runs a task until it ends or the node stops. It does not restart after a panic.
-    pub(crate) fn spawn(&self, name: &'static str, task: impl Future<Output = ()> + Send + 'static) {
+    pub fn spawn(&self, name: &'static str, task: impl Future<Output = ()> + Send + 'static) {
         self.spawn_with_cleanup(name, task, || ());
     }
 

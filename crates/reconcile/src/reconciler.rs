@@ -157,8 +157,17 @@ impl Reconciler {
     }
 
     /// See [`Verifier::admit_write`](crate::Verifier::admit_write).
-    pub async fn admit_write(&self, device: &DeviceId, epoch: Epoch) -> Result<(), ApiError> {
-        self.leader().ok_or(ApiError::NotLeader { leader: None })?.verifier.admit_write(device, epoch).await
+    pub async fn admit_write(
+        &self,
+        device: &DeviceId,
+        epoch: Epoch,
+        is_message: bool,
+    ) -> Result<(), ApiError> {
+        self.leader()
+            .ok_or(ApiError::NotLeader { leader: None })?
+            .verifier
+            .admit_write(device, epoch, is_message)
+            .await
     }
 
     /// See [`Verifier::read_through`](crate::Verifier::read_through).

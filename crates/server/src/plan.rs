@@ -3,6 +3,7 @@
 mod assess;
 mod balance;
 pub(crate) mod basis;
+mod consent;
 pub(crate) mod migration;
 pub(crate) mod preflight;
 mod risks;

@@ -149,7 +149,11 @@ impl Api {
                 // The follower may have applied the cause of the doubt first.
                 self.directory.barrier().await?;
                 self.reconciler
-                    .admit_write(&parse_device_id(&mapping.device_id)?, Epoch(mapping.epoch))
+                    .admit_write(
+                        &parse_device_id(&mapping.device_id)?,
+                        Epoch(mapping.epoch),
+                        mapping.is_message,
+                    )
                     .await?;
                 return Ok(peer::ForwardResponse::default());
             }

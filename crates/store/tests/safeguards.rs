@@ -302,6 +302,7 @@ async fn cut_over_and_roll_back(replica: &mut Replica, migration: MigrationNo) {
         ramp: Ramp::default(),
         planned: None,
         is_source_lost: false,
+        accepted: Default::default(),
     };
     replica.command(Command::CreateMigration(Box::new(spec))).await;
     let members = (0..DEVICES).map(|no| (device(no), WaveNo(0))).collect();

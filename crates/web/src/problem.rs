@@ -4,7 +4,10 @@ use std::collections::BTreeMap;
 use std::fmt::{self, Display};
 use std::time::Duration;
 
+use berth_ops::review::Unaccepted;
 use berth_ops::start::StartError;
+use berth_proto::error::ApiError;
+use berth_proto::v1::ErrorReason;
 use http::header::{RETRY_AFTER, WWW_AUTHENTICATE};
 use http::{Response, StatusCode};
 use schemars::JsonSchema;
@@ -65,6 +68,14 @@ impl From<StartError<Self>> for Problem {
             StartError::Refused(problem) => Self::invalid("options", problem),
             StartError::NoNudge { error, advice } => Self { detail: format!("{error}; {advice}"), ..error },
         }
+    }
+}
+
+impl From<Unaccepted> for Problem {
+    fn from(refusal: Unaccepted) -> Self {
+        let detail = format!("{refusal} (in a request, the field `accept`)");
+        let error = ApiError::with_reason(Code::FailedPrecondition, ErrorReason::RiskNotAccepted, detail);
+        Status::from(error).into()
     }
 }
 

@@ -4,7 +4,7 @@ use berth_json::plan::{Plan, PlanContext};
 use berth_json::waiting::{Sample, Waiting};
 use berth_ops::read;
 use berth_ops::review::Planner;
-use berth_proto::method::{PLAN_MIGRATION, PLAN_WITH_NUDGE};
+use berth_proto::method::PLAN_MIGRATION;
 use berth_proto::v1;
 use v1::plan_migration_request::Message;
 
@@ -36,16 +36,8 @@ pub(crate) async fn waiting(
 
 /// The result is empty without a leader.
 pub(crate) async fn observations(rpc: &Rpc, migration: &v1::Migration) -> v1::GetObservationsResponse {
-    let request = v1::GetObservationsRequest { migration: migration.name.clone() };
+    let request = v1::GetObservationsRequest { migration: migration.name.clone(), ..Default::default() };
     rpc.clone().with_timeout(LEADER_TIMEOUT_MS).call(request).await.unwrap_or_default()
-}
-
-/// Returns the leader's observations of a migration, and why its members wait.
-pub(crate) async fn observe_migration(
-    rpc: &Rpc,
-    migration: &v1::Migration,
-) -> (v1::GetObservationsResponse, Vec<Waiting>) {
-    (observations(rpc, migration).await, waiting(rpc, migration, None).await)
 }
 
 pub(crate) async fn explain(rpc: &Rpc, device: &str) -> Option<v1::ExplainDeviceResponse> {
@@ -62,11 +54,7 @@ pub(crate) struct ListPlanner<'a> {
 impl Planner for ListPlanner<'_> {
     type Error = Problem;
 
-    async fn plan(
-        &self,
-        start: v1::PlanMigrationStart,
-        mut nudge: Option<v1::Nudge>,
-    ) -> Result<v1::PlanMigrationResponse, Problem> {
+    async fn plan(&self, start: v1::PlanMigrationStart) -> Result<v1::PlanMigrationResponse, Problem> {
         let mut messages = vec![Message::Start(start)];
         if let Some(ids) = self.ids {
             messages.push(Message::Chunk(v1::StageMigrationChunk { packed_device_ids: pack_ids(ids)? }));
@@ -74,13 +62,7 @@ impl Planner for ListPlanner<'_> {
         let requests = Vec::from_iter(
             messages.into_iter().map(|message| v1::PlanMigrationRequest { message: Some(message) }),
         );
-        if nudge.is_none() {
-            return self.rpc.call_at(PLAN_MIGRATION, &requests).await;
-        }
-        // Only the first request carries the nudge.
-        let wrap = |plan| v1::PlanWithNudgeRequest { plan: Some(plan), nudge: nudge.take() };
-        let requests = Vec::from_iter(requests.into_iter().map(wrap));
-        self.rpc.call_at(PLAN_WITH_NUDGE, &requests).await
+        self.rpc.call_at(PLAN_MIGRATION, &requests).await
     }
 }
 

@@ -101,6 +101,7 @@ fn evacuation() -> Proposal {
         ramp: Ramp::default(),
         planned: None,
         is_source_lost: false,
+        accepted: Default::default(),
     };
     Proposal {
         request_id: None,

@@ -34,6 +34,7 @@ fn request() -> impl Strategy<Value = AllocationRequest> {
             stamp_labels: Labels::default(),
             route: None,
             device_labels: Labels::default(),
+            resets_twin: false,
         })
 }
 
@@ -188,6 +189,7 @@ fn request_for(id: &str, device: Option<&str>) -> AllocationRequest {
         stamp_labels: Labels::default(),
         route: None,
         device_labels: Labels::default(),
+        resets_twin: false,
     }
 }
 
@@ -311,6 +313,7 @@ pub(crate) fn start_migration(model: &mut Model, mode: Mode, device: &str, from:
         ramp: Ramp::default(),
         planned: None,
         is_source_lost: false,
+        accepted: Default::default(),
     };
     model.propose(&anonymous(Command::CreateMigration(Box::new(spec))), after_history()).unwrap();
     let members = vec![(device.parse().unwrap(), WaveNo(0))];

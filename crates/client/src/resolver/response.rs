@@ -61,6 +61,8 @@ pub struct Moving {
     pub retry_after: Option<Duration>,
     /// True during a rollback, when the device returns to `from`.
     pub returning: bool,
+    /// True if the device may leave its hub at any time, so that a message needs it to be connected.
+    pub holds_messages: bool,
 }
 
 /// There is no hub to call for a device.
@@ -99,6 +101,7 @@ impl Moving {
             to: proto.to,
             retry_after: proto.retry_after.map(duration),
             returning: proto.returning,
+            holds_messages: proto.holds_messages,
         }
     }
 }
@@ -112,6 +115,7 @@ impl From<&Moving> for v1::Move {
             phase: moving.phase.into(),
             retry_after: moving.retry_after.and_then(|delay| delay.try_into().ok()),
             returning: moving.returning,
+            holds_messages: moving.holds_messages,
         }
     }
 }

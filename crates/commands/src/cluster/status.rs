@@ -11,7 +11,6 @@ use berth_proto::kinds::ConditionKind;
 
 use super::security;
 use crate::failure::{EXIT_DONE, Failure};
-use crate::migrate::waiting;
 use crate::progress::format_seconds;
 use crate::screen::{Format, Screen};
 use crate::table::{Column, cell};
@@ -56,16 +55,7 @@ const MIGRATION_COLUMNS: [Column<MigrationSummary>; 7] = [
 pub(super) async fn run(client: &Client, screen: &mut Screen) -> Result<u8, Failure> {
     let status = client.status(v1::StatusRequest {}).await?;
     let observed = read::fleet_observations(&client.with_deadline(observations::TIMEOUT), &status).await;
-    let mut document = ClusterStatus::new(&status, &observed);
-    // The header shows that a leader answers this caller.
-    if observed.header.is_some() && !status.migrations.is_empty() {
-        let mut all_marks = waiting::marks(client, screen).await;
-        for migration in &mut document.migrations {
-            let marks = all_marks.remove(&migration.id.to_string()).unwrap_or_default();
-            migration.blocker = marks.blocker;
-            migration.stalled = marks.is_stalled;
-        }
-    }
+    let document = ClusterStatus::new(&status, &observed);
     if screen.format != Format::Table {
         screen.print_object(&document)?;
         return Ok(EXIT_DONE);

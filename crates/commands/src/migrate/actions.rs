@@ -11,6 +11,7 @@ use berth_ops::action::{self, Action, Context};
 use berth_ops::review::Review;
 use clap::Args;
 
+use super::consent::AcceptArgs;
 use super::plan::ListPlanner;
 use super::{NameArgs, next, review, stragglers};
 use crate::device::WriteArgs;
@@ -38,6 +39,8 @@ pub(super) struct StartArgs {
     /// hubs
     #[arg(long)]
     pub(super) accept_no_lever: bool,
+    #[command(flatten)]
+    pub(super) accept: AcceptArgs,
 }
 
 #[derive(Debug, Args)]
@@ -47,6 +50,16 @@ pub(super) struct ReleaseArgs {
     /// Fail unless this is the next wave (numbered from 0)
     #[arg(long)]
     pub(super) wave: Option<u32>,
+    #[command(flatten)]
+    pub(super) accept: AcceptArgs,
+}
+
+#[derive(Debug, Args)]
+pub(super) struct ResumeArgs {
+    #[command(flatten)]
+    pub(super) step: StepArgs,
+    #[command(flatten)]
+    pub(super) accept: AcceptArgs,
 }
 
 #[derive(Debug, Args)]
@@ -72,14 +85,20 @@ pub(super) async fn run(
     screen: &mut Screen,
 ) -> Result<u8, Failure> {
     let (name, dry_run) = (step.migration.name.as_str(), step.write.dry_run);
-    if let Action::Release { wave: wave @ None } = &mut action {
+    if let Action::Release { wave: wave @ None, .. } = &mut action {
         *wave = Some(next_wave(client, name).await?);
     }
     let mut reviewed = None;
     if matches!(action, Action::Start { .. } | Action::Seal) {
         // A plan has a long timeout, but an unreachable cluster must fail within the usual one.
-        read(client, name).await?;
-        reviewed = Some(Review::of_staged(&ListPlanner::new(client, None), name).await);
+        let phase = read(client, name).await?.phase();
+        let accept = if let Action::Start { accept, .. } = &action { &accept[..] } else { &[] };
+        let review = Review::of_staged(&ListPlanner::new(client, None), name, accept).await;
+        // In any other phase, the start is a retry, or fails for a plainer reason.
+        if phase == v1::MigrationPhase::Staged && matches!(action, Action::Start { .. }) {
+            review::refuse(&review, review.before_start(), screen)?;
+        }
+        reviewed = Some(review);
     }
     if matches!(action, Action::Forget) {
         stragglers::warn(client, name, screen).await;
@@ -112,7 +131,7 @@ pub(super) async fn run(
                 screen.print_diagnostic(&format!("warning: {caveat}"));
             }
         }
-        Action::Release { wave: Some(wave) } if dry_run && screen.format == Format::Table => {
+        Action::Release { wave: Some(wave), .. } if dry_run && screen.format == Format::Table => {
             let migration = read(client, name).await?;
             let devices = migration.waves.get(wave as usize).map_or(0, |entry| wave_members(entry).0);
             screen.print_text(&format!(

@@ -11,10 +11,12 @@ use berth_json::format::{each, text};
 use berth_json::plan::CostChange;
 use berth_json::risk::Risk;
 use berth_ops::review::Review;
+use berth_ops::start::Disconnect;
 use berth_proto::convert::duration_message;
 use clap::Args;
 use serde_json::{Value, json};
 
+use super::consent::{self, AcceptArgs};
 use super::evacuate::resolve_place;
 use super::plan::text::{format_cost, format_millis};
 use super::ramp::RampArgs;
@@ -74,9 +76,11 @@ pub struct BalanceArgs {
     /// Fail if a target hub cannot serve the devices, or if the target check cannot finish
     #[arg(long, requires = "create")]
     require_target: bool,
-    /// Do not ask for confirmation on a terminal
+    /// Do not ask for confirmation on a terminal; this accepts no risk
     #[arg(long, short, requires = "create")]
     yes: bool,
+    #[command(flatten)]
+    accept: AcceptArgs,
     /// Show all hubs and moves, and the reason for each move
     #[arg(long, short)]
     verbose: bool,
@@ -85,7 +89,8 @@ pub struct BalanceArgs {
 }
 
 pub async fn run(common: &GlobalArgs, args: BalanceArgs, screen: &mut Screen) -> Result<u8, Failure> {
-    let (disconnect, ramp) = (args.ramp.nudge.disconnect(), args.ramp.into_message()?);
+    let disconnect = args.ramp.nudge.disconnect();
+    let mut ramp = args.ramp.into_message()?;
     if (ramp.is_some() || disconnect.is_some()) && !args.create {
         return Err(Failure::usage("rates, abort rules and nudges apply to migrations; add --create"));
     }
@@ -97,16 +102,17 @@ pub async fn run(common: &GlobalArgs, args: BalanceArgs, screen: &mut Screen) ->
         Some(name) => Some(resolve_place(&client, name).await?.into_message()),
         None => None,
     };
-    let spec = Some(v1::BalanceSpec {
+    let mut spec = v1::BalanceSpec {
+        accept: args.accept.names(),
         empty,
         tolerance_points: args.tolerance,
         across: args.across,
         labels: args.labels.into_iter().collect(),
         within: Some(duration_message(args.within)),
-    });
+    };
     let has_nudge = disconnect.is_some()
         || ramp.as_ref().is_some_and(|ramp| !ramp.nudge_method.is_empty() || !ramp.nudge_property.is_empty());
-    let preview = preview(&client, spec.clone(), args.cut_over, has_nudge).await?;
+    let preview = preview(&client, Some(spec.clone()), args.cut_over, has_nudge).await?;
     let plan = preview.plan.unwrap_or_default();
     let review = Review::of_balance(&plan);
     if args.require_target && !plan.moves.is_empty() {
@@ -115,22 +121,35 @@ pub async fn run(common: &GlobalArgs, args: BalanceArgs, screen: &mut Screen) ->
     review::report(&review, screen);
     let (header, plan) = if args.create {
         if review.needs_consent() && prompt::should_ask(args.yes, screen) {
-            prompt::confirm("Create the migrations?", "plan", screen).await?;
+            consent::ask("Create the migrations", review.losses(), "plan", screen).await?;
+            spec.accept.extend(review.losses().names());
+        } else {
+            review.refuse(review.losses())?;
+        }
+        let (in_spec, later) = Disconnect::split(disconnect, &client).await?;
+        if let Some(disconnect) = in_spec {
+            disconnect.add_to(&mut ramp);
         }
         let mode = if args.cut_over { v1::MigrationMode::CutOver } else { v1::MigrationMode::Handover };
         let reason = args.reason.unwrap_or_default();
-        let request =
-            v1::CreateBalanceRequest { spec, reason, mode: mode.into(), ramp, automatic: args.automatic };
+        let request = v1::CreateBalanceRequest {
+            spec: Some(spec),
+            reason,
+            mode: mode.into(),
+            ramp,
+            automatic: args.automatic,
+        };
         let response = client.with_deadline(CREATE_TIMEOUT).create_balance(request).await.map_err(explain)?;
-        (response.header, response.plan.unwrap_or_default())
+        let plan = response.plan.unwrap_or_default();
+        for planned in plan.moves.iter().filter(|planned| !planned.migration.is_empty()) {
+            if let Some(disconnect) = later {
+                disconnect.set(&client, &planned.migration).await?;
+            }
+        }
+        (response.header, plan)
     } else {
         (preview.header, plan)
     };
-    for planned in plan.moves.iter().filter(|planned| !planned.migration.is_empty()) {
-        if let Some(disconnect) = disconnect {
-            disconnect.set(&client, &planned.migration).await?;
-        }
-    }
     if screen.format == Format::Table {
         print_plan(&plan, args.verbose, screen)?;
         screen.print_text(&conclusion(&plan, args.empty.is_some(), args.automatic))?;

@@ -11,7 +11,7 @@ use super::ids::IdList;
 use super::plan::ListPlanner;
 use super::spec::SpecArgs;
 use super::stage::{OnError, Staging};
-use super::{actions, review};
+use super::{actions, consent, review};
 use crate::device::WriteArgs;
 use crate::failure::Failure;
 use crate::prompt;
@@ -39,7 +39,7 @@ pub(super) struct CreateArgs {
     /// Fail if a target hub cannot serve the devices, or if the target check cannot finish
     #[arg(long)]
     require_target: bool,
-    /// Do not ask for confirmation on a terminal
+    /// Do not ask for confirmation on a terminal; this accepts no risk
     #[arg(long, short)]
     yes: bool,
     #[command(flatten)]
@@ -59,7 +59,7 @@ pub(super) struct Creation<'a> {
 }
 
 pub(super) async fn run(client: &Client, args: CreateArgs, screen: &mut Screen) -> Result<u8, Failure> {
-    let creation = Creation::new(client, args, screen).await?;
+    let mut creation = Creation::new(client, args, screen).await?;
     let dry_run = creation.write.dry_run;
     if let Some((ids, valid)) = creation.validate_ids(screen)?
         && dry_run
@@ -81,7 +81,10 @@ pub(super) async fn run(client: &Client, args: CreateArgs, screen: &mut Screen) 
     let asks = creation.may_ask && review.needs_consent();
     if asks {
         review::report(&review, screen);
-        prompt::confirm("Create the migration?", "migration", screen).await?;
+        consent::ask("Create the migration", review.losses(), "migration", screen).await?;
+        creation.new.accept(review.losses());
+    } else {
+        review::refuse(&review, review.losses(), screen)?;
     }
     let outcome = creation.create().await?;
     if !asks {

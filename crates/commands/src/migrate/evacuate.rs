@@ -9,6 +9,7 @@ use berth_ops::spec::TrafficInput;
 use berth_ops::start::{NewMove, Request, StartError};
 use clap::Args;
 
+use super::consent::AcceptArgs;
 use super::nudge::NudgeArgs;
 use super::plan::{self, ListPlanner};
 use super::{actions, review, traffic, watch};
@@ -30,8 +31,9 @@ predicts for how long and asks for confirmation.
 Members of other migrations leave those migrations and are evacuated too.
 The leader runs the evacuation. Follow it with `berth migrate watch`, or reverse it with `berth migrate
 rollback`.
-Exit codes: 1 if a watched evacuation is paused, rolled back or cancelled, 3 if the hub or stamp does not
-exist.")]
+An evacuation needs no --accept. Its rollback keeps the risks that this flag names.
+Exit codes: 1 if a watched evacuation has stragglers, or is paused, rolled back or cancelled, 3 if the hub or stamp
+does not exist.")]
 pub struct EvacuateArgs {
     /// Source hub or stamp
     #[arg(value_name = "HUB|STAMP")]
@@ -47,6 +49,8 @@ pub struct EvacuateArgs {
     source_lost: bool,
     #[command(flatten)]
     nudge: NudgeArgs,
+    #[command(flatten)]
+    accept: AcceptArgs,
     /// Do not ask for confirmation on a terminal
     #[arg(long, short)]
     yes: bool,
@@ -94,6 +98,8 @@ pub async fn run(common: &GlobalArgs, args: EvacuateArgs, screen: &mut Screen) -
         nudge_method: args.nudge.nudge.clone().unwrap_or_default(),
         nudge_property: args.nudge.nudge_property.clone().unwrap_or_default(),
         source_lost: args.source_lost,
+        accept: args.accept.names(),
+        ..Default::default()
     };
     let new = NewMove { request: Request::Evacuate(Box::new(request)), disconnect };
     let asks = prompt::should_ask(args.yes, screen);

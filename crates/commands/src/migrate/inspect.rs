@@ -2,8 +2,9 @@
 
 use berth_client::{Client, v1};
 use berth_json::format::nonzero;
-use berth_json::migration::{ListedMigration, MigrationStatus, is_running, number};
+use berth_json::migration::{ListedMigration, MigrationStatus, may_be_blocked};
 use berth_json::names::words;
+use berth_ops::read;
 use clap::Args;
 
 use super::{NameArgs, render, waiting};
@@ -97,27 +98,27 @@ pub(super) async fn list(client: &Client, args: ListArgs, screen: &mut Screen) -
         ..Default::default()
     };
     // The cluster stores at most 4,096 migrations, which bounds this list.
-    let mut rows = Vec::new();
-    let mut has_running = false;
+    let mut migrations = Vec::new();
     loop {
-        let remaining = limit - rows.len() as u64;
+        let remaining = limit - migrations.len() as u64;
         request.page_size = u32::try_from(remaining).unwrap_or(PAGE_SIZE).min(PAGE_SIZE);
         let page = client.migrations(request.clone()).await?;
-        has_running |= page.migrations.iter().any(is_running);
-        rows.extend(page.migrations.iter().map(ListedMigration::new));
+        migrations.extend(page.migrations);
         request.page_token = page.next_page_token;
-        if request.page_token.is_empty() || rows.len() as u64 >= limit {
+        if request.page_token.is_empty() || migrations.len() as u64 >= limit {
             break;
         }
     }
-    if has_running {
-        let mut all_marks = waiting::marks(client, screen).await;
-        for row in &mut rows {
-            let marks = all_marks.remove(number(&row.migration.name)).unwrap_or_default();
-            row.blocker = marks.blocker;
-            row.stalled = marks.is_stalled;
+    let mut observed = v1::GetObservationsResponse::default();
+    if migrations.iter().any(may_be_blocked) {
+        match read::verdicts(&client.with_deadline(observations::TIMEOUT)).await {
+            Ok(verdicts) => observed = verdicts,
+            Err(_) => screen.print_diagnostic(
+                "warning: the migrations were not checked for blockers and stalls; see `berth migrate status N`",
+            ),
         }
     }
+    let rows = Vec::from_iter(migrations.iter().map(|migration| ListedMigration::new(migration, &observed)));
     screen.print_list(&COLUMNS, &rows)?;
     Ok(EXIT_DONE)
 }

@@ -52,14 +52,18 @@ pub(super) async fn run(client: &Client, args: PlanArgs, screen: &mut Screen) ->
     if let Some(ids) = &listed {
         ids.validate("; fix them and plan again", screen)?;
     }
+    let mut planned = spec.clone();
+    if let Some(disconnect) = disconnect {
+        disconnect.add_to(&mut planned.ramp);
+    }
     let start = v1::PlanMigrationStart {
-        spec: Some(spec.clone()),
+        spec: Some(planned),
         consistency: Some(args.read.consistency),
         enrollments_max: args.enrollments,
         ..Default::default()
     };
     let planner = ListPlanner::new(client, listed.as_ref());
-    let response = planner.plan(start, disconnect.and_then(Disconnect::message)).await?;
+    let response = planner.plan(start).await?;
     let mut plan = planner.describe(&response).await?;
     let is_full = args.verbose || screen.format != Format::Table;
     plan.next_steps.extend(command_line(&spec, disconnect, listed.as_ref(), &plan, is_full));
@@ -77,11 +81,7 @@ pub(super) struct ListPlanner<'a> {
 impl Planner for ListPlanner<'_> {
     type Error = Error;
 
-    async fn plan(
-        &self,
-        start: v1::PlanMigrationStart,
-        nudge: Option<v1::Nudge>,
-    ) -> Result<v1::PlanMigrationResponse, Error> {
+    async fn plan(&self, start: v1::PlanMigrationStart) -> Result<v1::PlanMigrationResponse, Error> {
         let readers = Mutex::new(Vec::new());
         let chunks = || {
             let (sender, chunks) = mpsc::channel(CHUNKS_AHEAD);
@@ -94,7 +94,7 @@ impl Planner for ListPlanner<'_> {
             }
             chunks
         };
-        let response = self.client.plan_with_nudge(start, nudge, chunks).await;
+        let response = self.client.plan_migration(start, chunks).await;
         // Passes over piped input share a file offset, so this one must end before the next starts.
         futures_util::future::join_all(readers.into_inner()).await;
         response
@@ -209,6 +209,7 @@ fn command_line(
     spec.waves.iter().for_each(|size| flag("--wave", &render::size(size)));
     spec.routes.iter().for_each(|key| flag("--route", key));
     spec.traffic.iter().for_each(|step| flag("--traffic", &traffic::format_step(step)));
+    flag("--accept", &spec.accept.join(","));
     flag("--plan", plan.plan_token.as_deref().filter(|_| with_token).unwrap_or_default());
     if let Some(ramp) = &spec.ramp {
         ramp::flags(ramp).iter().for_each(|(name, value)| flag(name, value));

@@ -7,8 +7,9 @@ use berth_json::migration::{Migration, PhaseChange, Spec, Wave, phase_start};
 use berth_json::names::words;
 use berth_json::next_steps::suggested;
 use berth_json::progress::{Progress, describe_retired};
+use berth_json::risk::Risk;
 use berth_json::standstill::{Standstill, describe_last_arrival};
-use berth_json::waiting::{Waiting, blocker, main_reasons};
+use berth_json::waiting::{Waiting, main_reasons};
 use serde_json::{Value, json};
 
 use super::{next, traffic};
@@ -68,22 +69,14 @@ pub(super) fn print_status(
     let mut fields = if verbose { summary(&document) } else { brief(&document, phase_start(migration)) };
     let operator = next::awaited_command(migration)
         .map(|command| screen.stderr().with_flags(&format!("an operator to run `{command}`")));
-    let blocker = blocker(observed, waiting);
-    // The reasons of members already have the connection flags.
-    let blocked_by = blocker.as_ref().map(|blocker| {
-        if observed.blocker.is_some() {
-            screen.stderr().with_flags(&blocker.text)
-        } else {
-            blocker.text.clone()
-        }
-    });
+    let blocker = observed.blocker.as_ref().map(Risk::new);
+    let blocked_by = blocker.as_ref().map(|blocker| screen.stderr().with_flags(&blocker.text));
     fields.insert(0, ("blocked", blocked_by));
     fields.push(("retired", describe_retired(migration, observed)));
     fields.push(("connected", describe_canaries(observed)));
     fields.push(("last arrival", describe_last_arrival(migration, observed)));
     // The next steps are the choices of a migration that waits for one command.
-    let standstill =
-        if operator.is_none() { Standstill::of(migration, observed, blocker.is_some()) } else { None };
+    let standstill = if operator.is_none() { Standstill::of(migration, observed) } else { None };
     if blocker.is_some() {
         fields.push(("waiting for", operator));
     } else {

@@ -1,6 +1,7 @@
 //! Shows the review of a move, and converts the errors of its start.
 
 use berth_client::Error;
+use berth_core::risk::RiskKinds;
 use berth_ops::review::Review;
 use berth_ops::start::StartError;
 use serde_json::json;
@@ -16,6 +17,11 @@ pub(super) fn report(review: &Review, screen: &mut Screen) {
     screen.close_with(&review.risks);
     screen.attach("warnings", json!(review.warnings));
     screen.attach("risks", json!(review.risks));
+}
+
+/// Fails unless `kinds` is empty, and then shows the review first.
+pub(super) fn refuse(review: &Review, kinds: RiskKinds, screen: &mut Screen) -> Result<(), Failure> {
+    Ok(review.refuse(kinds).inspect_err(|_| report(review, screen))?)
 }
 
 /// Applies `--require-target`.

@@ -7,6 +7,7 @@ use berth_ops::review::Review;
 use clap::Args;
 
 use super::actions::{self, StepArgs};
+use super::consent::{self, AcceptArgs};
 use super::nudge::NudgeArgs;
 use super::plan::text::format_millis;
 use super::{next, review};
@@ -28,16 +29,23 @@ pub(super) struct RollBackArgs {
     /// Switch each mapping when its device is back at the source; also corrects a rollback that switched them all
     #[arg(long, conflicts_with = "now")]
     follow: bool,
-    /// Do not ask for confirmation on a terminal
+    /// Do not ask for confirmation on a terminal; this accepts no risk
     #[arg(long, short)]
     yes: bool,
+    #[command(flatten)]
+    accept: AcceptArgs,
     #[command(flatten)]
     nudge: NudgeArgs,
 }
 
 pub(super) async fn run(client: &Client, args: RollBackArgs, screen: &mut Screen) -> Result<u8, Failure> {
     let (step, name) = (&args.step, args.step.migration.name.as_str());
-    let input = RollbackInput { now: args.now, follow: args.follow, nudge: Some(args.nudge.into_input()) };
+    let mut input = RollbackInput {
+        now: args.now,
+        follow: args.follow,
+        nudge: Some(args.nudge.into_input()),
+        accept: args.accept.names(),
+    };
     // A retry under the same request ID must not fail because its first attempt has changed the phase.
     if step.write.request_id.is_empty() {
         let context = Context {
@@ -54,9 +62,18 @@ pub(super) async fn run(client: &Client, args: RollBackArgs, screen: &mut Screen
     if let Ok(plan) = &planned {
         print_plan(plan, screen);
     }
-    review::report(&Review::of_rollback(&planned), screen);
+    let review = Review::of_rollback(&planned);
+    review::report(&review, screen);
+    let losses = review.losses();
     if !step.write.dry_run && prompt::should_ask(args.yes, screen) {
-        prompt::confirm(&format!("Roll back migration {} now?", number(name)), "rollback", screen).await?;
+        consent::ask(&format!("Roll back migration {} now", number(name)), losses, "rollback", screen)
+            .await?;
+        input.accept.extend(losses.names());
+    } else if !losses.is_empty() {
+        screen.print_diagnostic(&format!(
+            "warning: the rollback holds the members that would lose data; remove the causes, or run `berth migrate resume {} --accept {losses}`",
+            number(name)
+        ));
     }
     actions::run(client, args.step, Action::RollBack(input), screen).await
 }

@@ -12,10 +12,9 @@ use super::create::{CreateArgs, Creation};
 use super::plan::ListPlanner;
 use super::stage::{self, Staging};
 use super::watch::{self, Goal};
-use super::{actions, next, plan, review};
+use super::{actions, consent, next, plan, review};
 use crate::device::WriteArgs;
 use crate::failure::{EXIT_DONE, EXIT_REFUSED, EXIT_UNAVAILABLE, Failure};
-use crate::prompt;
 use crate::screen::{Format, Screen};
 use crate::signals::Signals;
 
@@ -23,7 +22,8 @@ use crate::signals::Signals;
 #[command(after_help = "\
 On a terminal, the command asks before it changes anything. Ctrl-C leaves the migration running.
 Without --automatic, you release each further wave, and you can roll back until you complete the migration.
-The exit code is 0 only if Azure has confirmed every device at the target.")]
+The exit code is 0 only if Azure has confirmed every device at the target. In a script, the command exits with 1
+once the migration waits only for members whose risks are not accepted.")]
 pub(super) struct RunArgs {
     #[command(flatten)]
     create: CreateArgs,
@@ -58,7 +58,7 @@ impl Run {
         args: CreateArgs,
         screen: &mut Screen,
     ) -> Result<u8, Failure> {
-        let creation = Creation::new(client, args, screen).await?;
+        let mut creation = Creation::new(client, args, screen).await?;
         creation.validate_ids(screen)?;
         let planner = ListPlanner::new(client, creation.listed.as_ref());
         let planned = creation.new.plan(&planner).await;
@@ -70,8 +70,13 @@ impl Run {
         if screen.format != Format::Table {
             review::report(&review, screen);
         }
+        // An automatic cut-over waits for the end of an outage. Any other would fail at its start, after the creation.
+        let kinds = if creation.new.spec().automatic { review.losses() } else { review.before_start() };
         if creation.may_ask {
-            prompt::confirm("Move the devices now?", "migration", screen).await?;
+            consent::ask("Move the devices now", kinds, "migration", screen).await?;
+            creation.new.accept(kinds);
+        } else {
+            review.refuse(kinds)?;
         }
         // From here on, the command must name the migration when it is interrupted.
         let signals = Signals::new()?;
@@ -136,7 +141,7 @@ impl Run {
                 while accepts_members(&actions::read(client, name).await?) {
                     tokio::time::sleep(watch::POLL_INTERVAL).await;
                 }
-                let start = Action::Start { accept_no_lever: self.accept_no_lever };
+                let start = Action::Start { accept_no_lever: self.accept_no_lever, accept: Vec::new() };
                 if let Err(error) = start.clone().run(client, actions::context(name, &write)).await {
                     return Err(next::explain(client, name, &start, error).await);
                 }

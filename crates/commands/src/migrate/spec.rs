@@ -7,6 +7,7 @@ use berth_json::parse;
 use berth_ops::spec::{Invalid, SelectorInput, SpecInput, TrafficInput};
 use clap::{ArgGroup, Args};
 
+use super::consent::AcceptArgs;
 use super::evacuate::resolve_place;
 use super::ids::{IdArgs, IdList};
 use super::ramp::{PACE, RampArgs};
@@ -59,6 +60,8 @@ pub(super) struct SpecArgs {
     /// migration cannot be rolled back
     #[arg(long, help_heading = PACE)]
     automatic: bool,
+    #[command(flatten)]
+    accept: AcceptArgs,
 }
 
 #[derive(Debug, Args)]
@@ -107,6 +110,7 @@ impl SpecArgs {
             overcommit: self.overcommit,
             automatic: self.automatic,
             source_lost: false,
+            accept: self.accept.names(),
             ramp: self.ramp.into_input()?,
         };
         Ok((spec.into_message()?, listed))

@@ -8,10 +8,10 @@ use berth_core::{counted, pluralize};
 use berth_io::terminal::escape;
 use berth_json::migration::Migration;
 use berth_json::names::words;
-use berth_json::progress::{Progress, Returns};
+use berth_json::progress::{Progress, Returns, awaited_members};
 use berth_json::risk::Risk;
 use berth_json::standstill::{Standstill, describe_last_arrival, quiet_seconds};
-use berth_json::waiting::{Waiting, blocker};
+use berth_json::waiting::Waiting;
 use indicatif::{MultiProgress, ProgressBar, ProgressDrawTarget};
 
 use super::next::{self, awaited_command};
@@ -19,7 +19,7 @@ use super::{plan, render, traffic, waiting};
 use crate::failure::{EXIT_DONE, EXIT_REFUSED, Failure};
 use crate::progress::{LineThrottle, ProgressMeter, bar_style};
 use crate::screen::{Format, Screen, stderr_is_terminal};
-use crate::{observations, present};
+use crate::{observations, present, prompt};
 
 pub(super) const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Number of polls after which the command stops waiting for automatic completion.
@@ -57,6 +57,7 @@ pub(super) async fn run(
     let mut counts = None;
     let mut explained = None;
     let mut has_named_retired = false;
+    let mut awaited_consent = None;
     let is_open_goal = |migration: &_| goal == Goal::Confirmed && is_settled(migration);
     let migration = loop {
         let request = v1::GetMigrationRequest { name: name.to_owned(), consistency: None };
@@ -83,9 +84,13 @@ pub(super) async fn run(
         }
         polls = polls % BLOCKER_POLLS + 1;
         if polls == BLOCKER_POLLS {
-            let reasons = waiting::reasons(client, &migration, v1::Consistency::default()).await;
             let observed = observations::read(client, name).await;
-            view.set_blocker(blocker(&observed, &reasons), &migration, screen);
+            // A person can accept the risks in another terminal. A script would wait for ever.
+            if observed.awaits_consent && !prompt::is_interactive() {
+                awaited_consent = observed.blocker;
+                break migration;
+            }
+            view.set_blocker(observed.blocker.as_ref().map(Risk::new), &migration, screen);
             view.set_arrivals(&migration, &observed, screen);
             if observed.retired_pending > 0 && !has_named_retired && is_moving(&migration) {
                 has_named_retired = true;
@@ -129,6 +134,10 @@ pub(super) async fn run(
         screen.attach("retired_skipped", observed.retired_skipped.into());
         screen.print_object(&Migration::new(&migration))?;
     }
+    if let Some(blocker) = awaited_consent {
+        let no = render::number(name);
+        return Err(Failure::refused(format!("migration {no} stays open, and is blocked: {}", blocker.text)));
+    }
     if migration.phase() == v1::MigrationPhase::RollingBack {
         screen.print_diagnostic(&format!(
             "warning: {} must register again; restart each, and wait with \
@@ -162,7 +171,8 @@ pub(super) async fn run(
             pluralize("member", progress.members)
         ));
     }
-    Ok(if is_done && !(falls_short && goal != Goal::End) { EXIT_DONE } else { EXIT_REFUSED })
+    let is_met = if goal == Goal::End { awaited_members(&migration) == 0 } else { !falls_short };
+    Ok(if is_done && is_met { EXIT_DONE } else { EXIT_REFUSED })
 }
 
 /// Gives the last arrivals a moment to connect.
@@ -321,7 +331,7 @@ impl WatchView {
         screen: &mut Screen,
     ) {
         self.last_arrival = describe_last_arrival(migration, observed);
-        self.standstill = Standstill::of(migration, observed, self.blocker.is_some());
+        self.standstill = Standstill::of(migration, observed);
         let Some(standstill) = self.standstill.clone() else { return self.named_choices.clear() };
         if quiet_seconds(observed) >= Some(QUIET_SECONDS)
             && awaited_command(migration).is_none()

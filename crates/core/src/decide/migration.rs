@@ -15,6 +15,7 @@ use crate::migration::{
     HISTORY_MAX, Memo, Migration, MigrationChange, MigrationHead, Phase, PhaseChange, Rollback,
     UNREADABLE_HUBS_MAX,
 };
+use crate::risk::RiskKinds;
 use crate::{
     Delta, HubNo, MigrationAction, MigrationNo, MigrationStep, ObjectKind, Outcome, Proposal, Rejection,
     Revision, SoftLimit, Timestamp, View, levels,
@@ -44,40 +45,7 @@ pub(super) fn step(
         let (kind, name) = (ObjectKind::Migration, step.migration.to_string());
         return Err(Rejection::EtagMismatch { kind, name, expected, actual });
     }
-    let context = StepContext { view, migration, proposal, revision, now };
-    match &step.action {
-        MigrationAction::Stage(chunk) => context.stage(chunk),
-        MigrationAction::UpdateMembers(update) => context.update_members(update),
-        MigrationAction::Finalize { chunk, leaves_stragglers } => {
-            context.finalize(*chunk, *leaves_stragglers)
-        }
-        MigrationAction::Forget => context.forget(),
-        MigrationAction::BeginStaging => context.begin_staging(),
-        MigrationAction::Seal => context.seal(),
-        MigrationAction::Start { accepts_no_lever } => context.start(*accepts_no_lever),
-        MigrationAction::Release(wave) => context.release(*wave),
-        MigrationAction::Pause => context.pause(),
-        MigrationAction::Resume => context.resume(),
-        MigrationAction::Cancel => context.cancel(),
-        MigrationAction::RollBack { at_once } => {
-            context.roll_back(&Rollback { at_once: *at_once, ..Rollback::default() })
-        }
-        MigrationAction::Return(_) | MigrationAction::SetNudge(_) | MigrationAction::Trial(_)
-            if view.feature_level() < levels::RETURNS =>
-        {
-            Err(context.invalid(LEVEL_6_NEEDED.to_owned()))
-        }
-        MigrationAction::Return(rollback) => context.roll_back(rollback),
-        MigrationAction::SetNudge(nudge) => context.set_nudge(nudge.as_ref()),
-        MigrationAction::Trial(trial) => context.record_trial(trial),
-        MigrationAction::RecordUnreadable(hubs) => context.record_unreadable(hubs),
-        MigrationAction::Remember(memo) => context.remember(memo),
-        MigrationAction::Settle => context.settle(),
-        MigrationAction::Complete { stragglers_max } => context.complete(*stragglers_max),
-        MigrationAction::Finish => context.finish(),
-        MigrationAction::Traffic(update) => context.traffic(update),
-        MigrationAction::Remark => context.remark(),
-    }
+    StepContext { view, migration, proposal, revision, now, accepts: RiskKinds::NONE }.take(&step.action)
 }
 
 /// The inputs for deciding one migration step.
@@ -87,6 +55,8 @@ struct StepContext<'v, V> {
     proposal: &'v Proposal,
     revision: Revision,
     now: Timestamp,
+    /// The risks that this step accepts.
+    accepts: RiskKinds,
 }
 
 /// The pending changes of one migration step.
@@ -98,6 +68,43 @@ struct StepDraft<'v, V> {
 }
 
 impl<'v, V: View> StepContext<'v, V> {
+    fn take(self, action: &MigrationAction) -> DecideResult {
+        match action {
+            MigrationAction::Stage(chunk) => self.stage(chunk),
+            MigrationAction::UpdateMembers(update) => self.update_members(update),
+            MigrationAction::Finalize { chunk, leaves_stragglers } => {
+                self.finalize(*chunk, *leaves_stragglers)
+            }
+            MigrationAction::Forget => self.forget(),
+            MigrationAction::BeginStaging => self.begin_staging(),
+            MigrationAction::Seal => self.seal(),
+            MigrationAction::Start { accepts_no_lever } => self.start(*accepts_no_lever),
+            MigrationAction::Release(wave) => self.release(*wave),
+            MigrationAction::Pause => self.pause(),
+            MigrationAction::Resume => self.resume(),
+            MigrationAction::Cancel => self.cancel(),
+            MigrationAction::RollBack { at_once } => {
+                self.roll_back(&Rollback { at_once: *at_once, ..Rollback::default() })
+            }
+            MigrationAction::Return(_) | MigrationAction::SetNudge(_) | MigrationAction::Trial(_)
+                if self.view.feature_level() < levels::RETURNS =>
+            {
+                Err(self.invalid(LEVEL_6_NEEDED.to_owned()))
+            }
+            MigrationAction::Return(rollback) => self.roll_back(rollback),
+            MigrationAction::SetNudge(nudge) => self.set_nudge(nudge.as_ref()),
+            MigrationAction::Trial(trial) => self.record_trial(trial),
+            MigrationAction::RecordUnreadable(hubs) => self.record_unreadable(hubs),
+            MigrationAction::Remember(memo) => self.remember(memo),
+            MigrationAction::Settle => self.settle(),
+            MigrationAction::Complete { stragglers_max } => self.complete(*stragglers_max),
+            MigrationAction::Finish => self.finish(),
+            MigrationAction::Traffic(update) => self.traffic(update),
+            MigrationAction::Remark => self.remark(),
+            MigrationAction::Accepting(kinds, action) => Self { accepts: *kinds, ..self }.take(action),
+        }
+    }
+
     fn no(&self) -> MigrationNo {
         self.migration.head.no
     }
@@ -160,7 +167,16 @@ impl<'v, V: View> StepContext<'v, V> {
         if phase != Phase::Paused {
             (head.paused_in, head.is_frozen) = (None, false);
         }
-        let entry = history_entry(head, (&self.proposal.actor, reason), self.revision, self.now);
+        let mut reason = reason.to_owned();
+        if let Some(accepted) = &mut head.accepted
+            && !self.accepts.is_empty()
+        {
+            *accepted |= self.accepts;
+            // This text is replicated state, so rewording needs a feature level.
+            let separator = if reason.is_empty() { "" } else { "; " };
+            reason = format!("{reason}{separator}accepts {}", self.accepts);
+        }
+        let entry = history_entry(head, (&self.proposal.actor, &reason), self.revision, self.now);
         draft.delta.migrations.push(entry);
         let evicted = entry_to_evict(&self.migration.history, self.view.feature_level());
         draft.delta.migrations.extend(evicted.map(|old| MigrationChange::History(self.no(), old, None)));

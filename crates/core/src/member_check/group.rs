@@ -3,8 +3,9 @@
 use super::{CachedEnrollment, CheckRequest, GroupLever, MemberCheck};
 
 impl MemberCheck {
-    pub(super) fn on_group(&mut self, lever: GroupLever) {
+    pub(super) fn on_group(&mut self, lever: GroupLever, resets_twin: bool) {
         self.group = Some(lever);
+        self.guard.hop.enrollment.policy.resets_twin = resets_twin;
         // An operator may enable a revoked identity again, and only its hub shows that. A disabled member therefore
         // skips the shortcut, or it would stay held.
         if self.is_cached && !self.member.is_disabled {
@@ -21,7 +22,7 @@ impl MemberCheck {
     }
 
     pub(super) fn direct_group_member(&mut self) {
-        let is_held = self.guard.hop.is_held();
+        let is_held = self.guard.is_held();
         // With a cached group, later checks read the identity only if the mapping is disabled. A member that is held
         // because its destination is down has not had that read. Caching its group could later move a revoked device.
         if !is_held || self.member.is_disabled {

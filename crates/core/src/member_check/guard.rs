@@ -4,7 +4,7 @@ use super::reasons::{self, Hindrance, REVOKED};
 use super::{KnownHubs, MoveDirection, MoveState, ObservedEnrollment};
 use crate::hop::{Health, Hop, Record};
 use crate::reconcile::{ObservedIdentity, ObservedRegistration};
-use crate::risk::RiskKind;
+use crate::risk::{RiskKind, RiskKinds};
 use crate::{HubNo, Topology};
 
 #[derive(Debug, Clone)]
@@ -14,16 +14,21 @@ pub(super) struct Guard {
     /// The hub that DPS names, or else the one that the migration expects.
     pub(super) origin: HubNo,
     pub(super) hop: Hop,
+    /// See [`super::LeaderKnowledge::guarded`].
+    pub(super) guarded: RiskKinds,
+    /// The guarded risks that this check has found. It is empty until the hubs have been read.
+    pub(super) awaited: RiskKinds,
 }
 
 impl Guard {
-    pub(super) fn new(member: MoveState, hubs: KnownHubs) -> Self {
+    pub(super) fn new(member: MoveState, hubs: KnownHubs, guarded: RiskKinds) -> Self {
         // In a cut-over or an immediate rollback, lookups name the destination before the device is there. DPS must
         // then follow them even if that hub is down, so its outage does not hold the member.
         let switches_first =
             member.hub == member.destination || member.direction == MoveDirection::ImmediateRollback;
         let hop = Hop { is_disabled: member.is_disabled, switches_first, ..Hop::default() };
-        let mut guard = Self { member, hubs, origin: member.origin(), hop };
+        let mut guard =
+            Self { member, hubs, origin: member.origin(), hop, guarded, awaited: RiskKinds::NONE };
         guard.hop.destination.health = guard.health(member.arrival_hub());
         guard.set_origin(member.origin());
         guard
@@ -46,6 +51,10 @@ impl Guard {
         self.hop.record =
             if self.member.is_back_at_source() && has_stayed { Record::Destination } else { record };
         self.set_origin(origin.unwrap_or(self.origin));
+    }
+
+    pub(super) fn is_held(&self) -> bool {
+        self.hop.is_held() || !self.awaited.is_empty()
     }
 
     /// Returns true if the identity at the origin could hold the device, or could end a stored revocation.
@@ -95,7 +104,7 @@ impl Guard {
     /// the destination is down or has spent its daily messages. DPS could enable a device that is held as revoked.
     pub(super) fn allows_nudge(&self) -> bool {
         !self.hop.enrollment.is_disabled
-            && !self.hop.is_held()
+            && !self.is_held()
             && !self.hop.destination.health.is_down_as_destination()
     }
 

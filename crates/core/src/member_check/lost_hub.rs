@@ -60,7 +60,7 @@ impl MemberCheck {
             Some(CachedEnrollment::NoLever(_)) | None => false,
         };
         self.guard.may_be_on_lost_hub()
-            && !self.guard.hop.is_held()
+            && !self.guard.is_held()
             && self.member.direction != MoveDirection::Paused
             && is_directed
     }

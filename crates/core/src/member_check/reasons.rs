@@ -5,6 +5,8 @@ use std::fmt;
 
 use super::KnownHub;
 use crate::hop::Health;
+use crate::migration::accept_command;
+use crate::risk::{RiskKind, RiskKinds};
 use crate::{HubName, MigrationNo};
 
 /// The reason why a member waits. Programs decide by its kind, and never by its text.
@@ -33,6 +35,7 @@ impl Hindrance {
             DEVICE_OFFLINE,
             NUDGE_UNANSWERED,
             IDENTITY_UNREAD,
+            QUEUE_NOT_EMPTY,
             REGISTERING,
             REGISTRATION_FAILED,
             DRIFT,
@@ -92,6 +95,7 @@ hindrances! {
     pub UNAUTHORIZED = "DPS refuses the credential of its scope, or none is set; fix it (see the leader's log)";
     pub DEFERRED = "DPS or a hub is unavailable, or its budget is spent; the leader will retry (see `berth reconcile budget`)";
     pub IDENTITY_UNREAD = "its identity could not be read; the leader will retry";
+    pub QUEUE_NOT_EMPTY = "it is connected, and has yet to receive its queued messages";
     pub IDENTITY_REFUSED = "its hub refuses to show its twin and its identity, so it may be revoked; run `berth doctor`, and restore Berth's access to that hub";
     pub ENROLLMENT_DISABLED = "its enrollment is disabled, so DPS refuses to register it; enable the enrollment, unless the device is revoked";
     pub REVOKED = "its identity is disabled, so Berth does not redirect it; if it is revoked, disable its enrollment too; to let it move, enable the identity; if its hub is lost, enable any copy and run `berth device assign ID --status assigned`";
@@ -120,6 +124,25 @@ pub(super) fn not_returned(no: MigrationNo) -> Hindrance {
          nudge {no} --method METHOD`, or let lookups follow it with `berth migrate rollback {no} --follow`"
     );
     Hindrance::worded(NOT_RETURNED, summary)
+}
+
+/// The hindrance has the kind of the loss.
+pub(super) fn loss(kind: RiskKind) -> Hindrance {
+    let summary = match kind {
+        RiskKind::TwinNotCarried => "the move would not carry its twin",
+        RiskKind::TwinOverwritten => "the move would overwrite the identity and twin at its destination",
+        RiskKind::IotEdge => "it runs IoT Edge, and the move would lose its modules and deployments",
+        RiskKind::IotEdgeChild => "the move would lose its IoT Edge parent",
+        RiskKind::QueuedMessages => "it is disconnected, and the move would lose its queued messages",
+        _ => "the move would lose its modules",
+    };
+    Hindrance::new(kind.name(), summary)
+}
+
+pub(super) fn until_accepted(reason: Hindrance, no: MigrationNo, kinds: RiskKinds) -> Hindrance {
+    let mut detail = reason.detail.as_ref().map(|detail| format!("{detail}; ")).unwrap_or_default();
+    detail += &format!("it waits until that changes, or until you run `{}`", accept_command(no, kinds));
+    reason.because(&detail)
 }
 
 pub(super) fn destination_down(hub: &KnownHub) -> Hindrance {

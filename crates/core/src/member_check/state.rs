@@ -7,6 +7,7 @@ use std::time::Duration;
 use super::reasons::{HUB_NOT_OFFERED, Hindrance, KEEPS_HUB};
 use crate::hop::Health;
 use crate::migration::{Migration, Migrations, Mode, Phase};
+use crate::risk::RiskKinds;
 use crate::{HubName, HubNo, Mapping, MigrationNo, Status};
 
 /// The direction in which a migration moves its members.
@@ -156,6 +157,10 @@ pub struct LeaderKnowledge {
     pub is_restored: bool,
     /// True if the leader has just written another hub to the enrollment, and DPS has not acknowledged that.
     pub has_unconfirmed_write: bool,
+    /// See [`Migration::guarded`].
+    pub guarded: RiskKinds,
+    /// The time for which the member's checks have ended with a [`Hold`](super::Hold).
+    pub held_for: Duration,
 }
 
 /// The hubs that a migration depends on.

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use super::{CachedEnrollment, EnrollmentPolicy, GroupLever, Hindrance};
+use crate::hop::{Belongings, Hop, HopEnd};
 use crate::reconcile::{Drift, NoHubReason, ObservedIdentity, ObservedRegistration, Verdict};
 use crate::{HubName, HubNo, MemberEvent, Status};
 
@@ -15,6 +16,10 @@ pub enum CheckRequest {
     ReadGroup,
     /// Read the device's identity at this hub, and store a change of its status. Yields `Identity`.
     ReadIdentity(HubNo),
+    /// Read what else the device could lose, after `ReadIdentity` at this hub. Yields `Hubs`.
+    ReadLosses(HubNo),
+    /// Read the device's queue at this hub again. Yields `Done` if it is empty, and otherwise `Changed`.
+    ConfirmEmptyQueue(HubNo),
     /// Read the enrollment's keys and reserve budget. Yields `Done`.
     PrepareWrite { reserves_registration: bool },
     /// Reserve budget for the registration of a device whose enrollment needs no write. Yields `Done`.
@@ -38,8 +43,13 @@ pub enum CheckRequest {
 pub enum CheckObservation {
     Enrollment(Box<ObservedEnrollment>),
     NoEnrollment,
-    Group(GroupLever),
+    Group {
+        lever: GroupLever,
+        /// The group's reprovisioning policy gives a moved device its initial twin.
+        resets_twin: bool,
+    },
     Identity(ObservedIdentity),
+    Hubs(Box<HubReadings>),
     /// The scope is not linked to the destination.
     NotLinked,
     /// The state of the registration record, which is `Unassigned` if DPS has none, and the hub that it names.
@@ -63,6 +73,25 @@ pub enum CheckObservation {
         problem: String,
         retry_after: Duration,
     },
+}
+
+/// What the two hubs of a hop show about a device.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct HubReadings {
+    pub origin: HopEnd,
+    pub destination: HopEnd,
+    pub belongings: Belongings,
+    /// The reason why a fact is missing, unless Berth has no credential for its hub.
+    pub unread: Option<Hindrance>,
+}
+
+impl HubReadings {
+    /// Adds the readings to a hop, which keeps the health of its hubs.
+    pub fn add_to(&self, hop: &mut Hop) {
+        hop.origin = HopEnd { health: hop.origin.health, ..self.origin };
+        hop.destination = HopEnd { health: hop.destination.health, ..self.destination };
+        hop.belongings = self.belongings;
+    }
 }
 
 /// An individual enrollment, with the registration that it contains and the verdict on that registration.

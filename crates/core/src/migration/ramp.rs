@@ -34,7 +34,7 @@ pub enum Nudge {
     Method(String),
     /// Sets this desired property. An offline device sees it when it connects.
     Property(String),
-    /// Disables the identity for this many seconds. A spec cannot have it; see [`crate::MigrationAction::SetNudge`].
+    /// Disables the identity for this many seconds.
     Disconnect(u32),
 }
 

@@ -77,14 +77,19 @@ impl Migrations {
             && self.evacuations(topology, hub, migration).any(|evacuation| evacuation.spec.is_source_lost)
     }
 
-    /// Returns true if a member must wait while `hub` refuses to show whether it is revoked.
+    /// Returns true if a member of a move without [consent](Migration::unaccepted) must wait while `hub` refuses to show
+    /// whether it is revoked.
     ///
     /// Nothing delays an evacuation. If the hub was unreadable when the move started, the operator has had a warning.
     pub fn requires_identities(&self, topology: &Topology, hub: &Hub, migration: &Migration) -> bool {
         let was_readable =
             migration.head.unreadable_hubs.as_ref().is_some_and(|hubs| !hubs.contains(&hub.no));
         let is_evacuating = migration.spec.is_evacuation() && migration.head.phase != Phase::RollingBack;
-        let is_evacuated = self.evacuations(topology, hub, Some(migration)).next().is_some();
-        was_readable && !is_evacuating && !is_evacuated
+        was_readable && !is_evacuating && !self.is_evacuated(topology, hub, migration)
+    }
+
+    /// Returns true if another migration has evacuated the hub while `migration` was open.
+    pub fn is_evacuated(&self, topology: &Topology, hub: &Hub, migration: &Migration) -> bool {
+        self.evacuations(topology, hub, Some(migration)).next().is_some()
     }
 }

@@ -1,6 +1,7 @@
 //! The specification of a migration.
 
 use super::{Ramp, TrafficStep};
+use crate::risk::RiskKinds;
 use crate::topology::edit::ObjectRef;
 use crate::{
     DeviceId, Hub, HubName, HubNo, Labels, Mapping, RouteKey, ScopeName, Stamp, StampName, Status, Topology,
@@ -46,6 +47,8 @@ pub struct MigrationSpec {
     /// Delete each member's registration record, so that DPS assigns the target without calling the source hub.
     /// Only for an evacuation. Requires feature level 5.
     pub is_source_lost: bool,
+    /// The first value of [`super::MigrationHead::accepted`].
+    pub accepted: RiskKinds,
 }
 
 /// The fingerprint of a member set.

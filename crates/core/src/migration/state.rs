@@ -8,6 +8,7 @@ use super::{
     Member, MemberOutcome, MemberTally, Members, Memo, MigrationSpec, Mode, MoveKind, Nudge, TrafficState,
 };
 use crate::disconnect::Trial;
+use crate::risk::RiskKinds;
 use crate::{
     ChunkNo, DeviceId, Hub, HubNo, Mapping, MigrationNo, PlaceState, Revision, RouteKey, StampNo, Timestamp,
     Topology, WaveNo, levels,
@@ -201,6 +202,8 @@ pub struct MigrationHead {
     pub trial: Option<Trial>,
     /// The hubs that showed neither twins nor identities to Berth when the move, or its rollback, started. `None` stands for all hubs.
     pub unreadable_hubs: Option<Vec<HubNo>>,
+    /// The risks that the operator has accepted. `None` if the migration predates [`levels::CONSENT`].
+    pub accepted: Option<RiskKinds>,
     /// Key of the next history entry.
     pub next_history_key: u32,
 }
@@ -232,6 +235,7 @@ impl MigrationHead {
             nudge: None,
             trial: None,
             unreadable_hubs: None,
+            accepted: None,
             next_history_key: 0,
         }
     }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use super::{Risk, RiskKind};
+use super::{Risk, RiskKind, Severity};
 use crate::hop::Health;
 use crate::plan::PLAN_SAMPLES_MAX;
 use crate::{DeviceId, HubName, counted};
@@ -25,6 +25,8 @@ pub struct Affected {
     pub advice: Option<String>,
     /// The command that saves the twins at risk.
     pub save_command: String,
+    /// A sampled member would lose data, so the count is more than an estimate.
+    pub is_loss: bool,
 }
 
 impl Affected {
@@ -55,7 +57,17 @@ impl Affected {
                 _ => format!(" (affects {about}{}, such as `{example}`)", counted(self.devices, "device")),
             };
         }
-        Risk { devices: self.devices, found: self.found, examples: self.examples, ..Risk::new(kind, text) }
+        let risk = Risk {
+            devices: self.devices,
+            found: self.found,
+            examples: self.examples,
+            ..Risk::new(kind, text)
+        };
+        if self.is_loss {
+            Risk { accept: kind.into(), ..risk.with_severity(Severity::Problem) }
+        } else {
+            risk
+        }
     }
 
     fn describe_down_destinations(&self) -> String {
@@ -87,8 +99,8 @@ impl Affected {
                  would lose twins"
             ),
             RiskKind::TwinNotCarried => format!(
-                "DPS will not carry twins from {origins}, because the reprovisioning policy resets them or no \
-                 registration will name that hub; if the hub works, save them first with `{}`", self.save_command
+                "DPS will not carry twins from {origins}, because the reprovisioning policy resets them, no \
+                 registration will name that hub, or the destination's tier has none; if the hub works, save them first with `{}`", self.save_command
             ),
             RiskKind::TwinOverwritten => format!(
                 "twins that survived an outage will be overwritten, like any other copy at {destinations}: {}, and \
@@ -125,6 +137,7 @@ impl Affected {
             RiskKind::Modules => format!(
                 "module identities and module twins do not move; save them first, and create them again at {destinations}"
             ),
+            RiskKind::QueuedMessages => "some of those devices are disconnected, so pause their senders".to_owned(),
             RiskKind::LeftBehind => format!(
                 "DPS has devices on {origins} or sends them there, but the directory does not, so the evacuation omits \
                  them; change their enrollments, and if the hub is lost, delete their registrations"

@@ -7,7 +7,7 @@ use berth_core::migration::Rollback;
 use berth_core::migration::TrafficStep;
 use berth_core::secret::redact;
 use berth_core::{
-    Assign, Command, DeviceId, DiffEntry, HubName, MemberEvent, MigrationAction, MigrationStep, Outcome,
+    Assign, Command, DeviceId, DiffEntry, HubName, MemberEvent, MigrationAction, MigrationNo, Outcome,
     StageChunk, Status, TopologyEdit,
 };
 use berth_proto::convert::{labels_message, migration_name};
@@ -133,7 +133,7 @@ fn describe_command(command: &Command) -> Subject<'_> {
         Command::CreateMigration(spec) => {
             Subject::new("migration.create", "migrations".to_owned(), describe_spec(spec))
         }
-        Command::Migration(step) => describe_step(step),
+        Command::Migration(step) => describe_action(step.migration, &step.action),
     }
 }
 
@@ -161,9 +161,14 @@ fn edited_object(edit: &TopologyEdit) -> String {
     format!("{}s/{}", object.kind(), redact(object.name()))
 }
 
-fn describe_step<'a>(step: &'a MigrationStep) -> Subject<'a> {
-    let subject = |action, details| Subject::<'a>::new(action, migration_name(step.migration), details);
-    match &step.action {
+fn describe_action<'a>(no: MigrationNo, action: &'a MigrationAction) -> Subject<'a> {
+    let subject = |action, details| Subject::<'a>::new(action, migration_name(no), details);
+    match action {
+        MigrationAction::Accepting(kinds, action) => {
+            let mut subject = describe_action(no, action);
+            subject.details["accept"] = json!(kinds.names());
+            subject
+        }
         MigrationAction::Stage(StageChunk { chunk, source, target, members }) => {
             let hub = Some(target.as_str());
             subject("migration.stage", json!({ "source": source.as_str(), "chunk": chunk.0 })).with_devices(

@@ -26,6 +26,7 @@ pub fn describe_spec(spec: &MigrationSpec) -> Value {
         ramp,
         planned,
         is_source_lost,
+        accepted,
     } = spec;
     let mode = match mode {
         Mode::Handover => "HANDOVER",
@@ -56,6 +57,7 @@ pub fn describe_spec(spec: &MigrationSpec) -> Value {
         "ramp": describe_ramp(ramp),
         "planned": planned,
         "source_lost": is_source_lost,
+        "accept": accepted.names(),
     })
 }
 
@@ -89,12 +91,20 @@ fn describe_ramp(Ramp { per_minute, ready_parts, abort, nudge }: &Ramp) -> Value
             "rolls_back": rolls_back,
         })
     });
-    let (method, property) = match nudge {
-        None | Some(Nudge::Disconnect(_)) => (None, None),
-        Some(Nudge::Method(name)) => (Some(name), None),
-        Some(Nudge::Property(name)) => (None, Some(name)),
+    let (method, property, disconnect) = match nudge {
+        None => (None, None, None),
+        Some(Nudge::Method(name)) => (Some(name), None, None),
+        Some(Nudge::Property(name)) => (None, Some(name), None),
+        Some(Nudge::Disconnect(seconds)) => (None, None, Some(seconds)),
     };
-    json!({ "rate": per_minute, "ready": percent(*ready_parts), "abort": abort, "nudge": method, "nudge_property": property })
+    json!({
+        "rate": per_minute,
+        "ready": percent(*ready_parts),
+        "abort": abort,
+        "nudge": method,
+        "nudge_property": property,
+        "disconnect_seconds": disconnect,
+    })
 }
 
 pub(super) fn describe_nudge(nudge: Option<&Nudge>) -> Value {

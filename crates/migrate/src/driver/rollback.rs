@@ -16,7 +16,9 @@ impl Driver {
         };
         if migration.nudge().is_some()
             || migration.awaits_retired()
-            || !self.rollbacks.is_idle(no, ROLLBACK_ENDS_AFTER)
+            || !self.moves.rollbacks.is_idle(no, ROLLBACK_ENDS_AFTER)
+            // A held member would end as a straggler, with an enrollment that names the target.
+            || !self.moves.holds.of(no).by_kind.is_empty()
         {
             return StepOutcome::Idle;
         }

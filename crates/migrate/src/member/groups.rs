@@ -16,7 +16,7 @@ use berth_core::member_check::{
 };
 use berth_core::migration::{GroupMemo, Memo, Migration};
 use berth_core::reconcile::VerifyTrigger;
-use berth_core::risk::{Risk, RiskKind};
+use berth_core::risk::{Risk, RiskKind, RiskKinds};
 use berth_core::{DeviceId, Epoch, Hub, HubNo, Origin, RegistrationId, Scope, ScopeNo, Status, Topology};
 use berth_reconcile::{
     DeviceQuery, Doctor, GroupRow, Priority, QueryError, QueryResult, RegistrationIds, Term,
@@ -38,6 +38,7 @@ const LISTING_TIME_MAX: Duration = Duration::from_secs(2);
 
 /// Maximum pages of devices that one call of [`Groups::learn`] reads.
 const LEARNED_PAGES_MAX: usize = 20;
+const STILL_LISTING: &str = "the leader is still listing the devices of the groups";
 const LINKS_TIME_MAX: Duration = Duration::from_secs(4);
 
 /// The limits of a search for a device's group.
@@ -89,32 +90,52 @@ impl Groups {
         device: &DeviceId,
         epoch: Epoch,
         destination: HubNo,
+        guarded: RiskKinds,
     ) -> QueryResult<CheckObservation> {
         let query = self.ids.device_query(VerifyTrigger::Poll, device, epoch)?;
         let topology = query.snapshot.topology();
         let hub = topology.hub(destination).ok_or_else(QueryError::superseded)?;
-        let lever = |group: &GroupRow| self.group_lever(topology, &query.scope, group, hub);
+        let resets = |group: &GroupRow| group.policy.resets_twin && guarded.has(RiskKind::TwinNotCarried);
+        let key = |group: &GroupRow| (self.group_lever(topology, &query.scope, group, hub), resets(group));
         let search = GroupSearch {
             read_since: self.refresh_time(REFRESH_INTERVAL_MAX),
             deadline: self.term.clock.instant() + LISTING_TIME_MAX,
         };
-        let groups = match self.find_groups(&query.scope, &query.registration, search, lever).await {
+        let groups = match self.find_groups(&query.scope, &query.registration, search, key).await {
             // The hook moves a member even if Berth may not list groups.
             Err(error) if error.cause.is_closed_listing() => Vec::new(),
             groups => groups?,
         };
+        let is_listing = self.term.clock.instant() >= search.deadline;
+        if is_listing && !groups.is_empty() && agreed(&groups, resets).is_none() {
+            return Err(QueryError::temporary(STILL_LISTING));
+        }
+        let lever = self.member_lever(&query, &groups, hub, is_listing).await?;
+        // A member that no group lists has no record. If it has a twin, it could lose it in any of them.
+        Ok(CheckObservation::Group { lever, resets_twin: groups.iter().any(resets) })
+    }
+
+    /// `groups` may have the member. `is_listing` says that the search for its group has run out of time.
+    async fn member_lever(
+        &self,
+        query: &DeviceQuery,
+        groups: &[GroupRow],
+        hub: &Hub,
+        is_listing: bool,
+    ) -> QueryResult<GroupLever> {
+        let topology = query.snapshot.topology();
         if groups.iter().any(|group| needs_pointing(topology, group, hub)) {
             // A live member without a group or a record had its own enrollment, which was deleted.
-            let DeviceQuery { scope, registration, .. } = &query;
-            if needs_record(&query)
+            let DeviceQuery { scope, registration, .. } = query;
+            if needs_record(query)
                 && self.term.group_index.is_in_no_group(scope.no, registration)
                 && self.term.azure.registration_record(scope, registration, Priority::Spare).await?.is_none()
             {
-                return Ok(CheckObservation::Group(GroupLever::Blocked(NOT_ENROLLED, None)));
+                return Ok(GroupLever::Blocked(NOT_ENROLLED, None));
             }
             self.ensure_links(&query.scope).await;
         }
-        if let [group] = &groups[..]
+        if let [group] = groups
             && needs_pointing(topology, group, hub)
             && let Some(member) = query.mapping.member
         {
@@ -125,16 +146,14 @@ impl Groups {
             advice.push(pointer.side_effect(&group_counts, hub.no, member.migration));
             advice.extend(pointer.cautions());
             let reason = GROUP_ELSEWHERE.because(&advice.join("; "));
-            return Ok(CheckObservation::Group(GroupLever::Blocked(reason, only_hub(topology, group))));
+            return Ok(GroupLever::Blocked(reason, only_hub(topology, group)));
         }
-        Ok(CheckObservation::Group(match agreed(&groups, lever) {
-            Some(lever) => lever,
-            None if self.may_use_hook(query.scope.no, &groups) => GroupLever::Directed,
-            None if self.term.clock.instant() < search.deadline => GroupLever::NeedsHook,
-            None => {
-                return Err(QueryError::temporary("the leader is still listing the devices of the groups"));
-            }
-        }))
+        match agreed(groups, |group| self.group_lever(topology, &query.scope, group, hub)) {
+            Some(lever) => Ok(lever),
+            None if self.may_use_hook(query.scope.no, groups) => Ok(GroupLever::Directed),
+            None if is_listing => Err(QueryError::temporary(STILL_LISTING)),
+            None => Ok(GroupLever::NeedsHook),
+        }
     }
 
     /// Returns the groups that may have a registration. It lists devices until those groups agree in `key`.

@@ -7,14 +7,10 @@ use std::time::Duration;
 
 use berth_core::limits::POLLS_PERCENT;
 use berth_core::{DeviceId, Hub, HubNo, Scope, ScopeNo};
-use berth_reconcile::{BudgetKey, Gate, Priority, RETRY_DELAY, Term};
+use berth_reconcile::{BudgetKey, Gate, Priority, RETRY_DELAY, Term, query_of_devices};
 use serde_json::Value;
 
-/// A hub returns this many rows in a page (IoT Hub, query language).
-pub const QUERY_DEVICES_MAX: usize = 100;
-/// Maximum length of a query (IoT Hub, quotas and throttling).
-const QUERY_BYTES_MAX: usize = 8_192;
-const QUERY_START: &str = "SELECT deviceId, connectionState FROM devices WHERE deviceId IN [";
+const SELECT: &str = "SELECT deviceId, connectionState FROM devices";
 /// A hub may split even a small result.
 const QUERY_PAGES_MAX: u32 = 4;
 /// A hub that has no budget for longer than this is throttling Berth.
@@ -50,7 +46,7 @@ pub async fn query_rows(term: &Term, no: HubNo, devices: &[&DeviceId]) -> HubAns
 }
 
 pub async fn send_query(term: &Term, hub: &Hub, devices: &[&DeviceId], priority: Priority) -> HubAnswer {
-    let (text, count) = query_text(devices);
+    let (text, count) = query_of_devices(SELECT, devices.iter().copied());
     if term.azure.check_credential(hub).await.is_err() {
         return HubAnswer::Failed;
     }
@@ -85,22 +81,6 @@ pub fn poll_interval(term: &Term, scope: &Scope) -> Duration {
     Duration::from_micros(60_000_000 / poll_rate(term, scope))
 }
 
-/// Returns the query, and the number of devices that it names.
-fn query_text(devices: &[&DeviceId]) -> (String, usize) {
-    let mut ids = Vec::new();
-    let mut length = QUERY_START.len();
-    for device in devices.iter().take(QUERY_DEVICES_MAX) {
-        // An ID can contain a single quote, but no double quote.
-        let id = format!("\"{device}\"");
-        length += id.len() + 1;
-        if length > QUERY_BYTES_MAX {
-            break;
-        }
-        ids.push(id);
-    }
-    (format!("{QUERY_START}{}]", ids.join(",")), ids.len())
-}
-
 fn parse_row(row: &Value) -> Option<(String, HubRow)> {
     let state = row["connectionState"].as_str().unwrap_or_default();
     let is_connected = state.eq_ignore_ascii_case("connected");
@@ -108,17 +88,4 @@ fn parse_row(row: &Value) -> Option<(String, HubRow)> {
         row["deviceId"].as_str()?.to_owned(),
         if is_connected { HubRow::Connected } else { HubRow::Listed },
     ))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn query_of_long_ids_stays_within_the_length_limit() {
-        let device: DeviceId = "d".repeat(128).parse().unwrap();
-        let (text, count) = query_text(&[&device; QUERY_DEVICES_MAX]);
-        assert_eq!(count, 62);
-        assert!(text.len() <= QUERY_BYTES_MAX);
-    }
 }

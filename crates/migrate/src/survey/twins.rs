@@ -7,7 +7,9 @@ use berth_azure::hub::Twin;
 use berth_core::reconcile::ObservedIdentity;
 use berth_core::risk::Affected;
 use berth_core::{DeviceId, Hub, HubNo};
-use berth_reconcile::{Priority, QueryError, QueryResult, twin_identity};
+use berth_reconcile::{
+    FailureCause, HubRefusal, Priority, QueryError, QueryResult, twin_belongings, twin_identity,
+};
 use futures_util::future::join_all;
 use parking_lot::Mutex;
 use serde_json::Value;
@@ -52,11 +54,7 @@ impl MoveSurvey<'_> {
         match read {
             Ok(Some(twin)) => {
                 hop.origin.identity = twin_identity(&twin);
-                hop.is_edge = twin.capabilities.is_some_and(|capabilities| capabilities.iot_edge);
-                let has_parent_scope = twin.parent_scopes.is_some_and(|scopes| !scopes.is_empty());
-                let has_scope = twin.device_scope.is_some_and(|scope| !scope.is_empty());
-                // The scope of a device that does not run IoT Edge is that of its parent.
-                hop.has_parent = has_parent_scope || (has_scope && !hop.is_edge);
+                hop.belongings = twin_belongings(&twin);
                 member.messages = twin.cloud_to_device_message_count;
             }
             Ok(None) => {
@@ -66,6 +64,7 @@ impl MoveSurvey<'_> {
             }
             Err(error) => {
                 self.note_gap(devices_at(member.origin), &error);
+                hop.origin.lacks_twins = is_not_in_tier(&error);
                 if error.is_from_azure && error.cause.is_closed_hub() {
                     hop.origin.identity =
                         self.read_registry(member.origin, &member.device).await.unwrap_or_default();
@@ -182,6 +181,10 @@ impl MoveSurvey<'_> {
             }
         }
     }
+}
+
+pub(super) fn is_not_in_tier(error: &QueryError) -> bool {
+    error.cause == FailureCause::HubRefused(HubRefusal::NotInTier)
 }
 
 /// Names the facts that a failed read at an origin leaves open.

@@ -12,9 +12,11 @@ use berth_core::member_check::{
     LeaderKnowledge, MemberCheck,
 };
 use berth_core::reconcile::DPS_LAG_MS;
+use berth_core::risk::RiskKinds;
 use berth_core::{DeviceId, Epoch, EvidenceSource, MemberEvent, MemberUpdate, MigrationAction, Outcome};
-use berth_reconcile::{BULK_WRITE_MAX, EnrollmentUpdate, QueryError};
+use berth_reconcile::{BULK_WRITE_MAX, EnrollmentUpdate, MemberReading, QueryError};
 use futures_util::StreamExt;
+use futures_util::future::join_all;
 use futures_util::stream::{self, FuturesUnordered};
 
 use super::Context;
@@ -52,6 +54,8 @@ pub struct CheckedMember {
     pub may_move_soon: bool,
     /// `None` if the device must not be nudged. Otherwise true if DPS would send it to its destination.
     pub nudge_is_directed: Option<bool>,
+    /// The risks for which the member is held, with the time since its first hold.
+    pub held: Option<(RiskKinds, Duration)>,
 }
 
 /// A check in progress.
@@ -124,6 +128,7 @@ impl BatchRunner<'_> {
 
         let epoch = member.epoch;
         let destination = member.state.destination;
+        let guarded = self.migration.guarded.unwrap_or_default();
         let enrollment = term.cache.enrollment(&member.device, epoch, destination);
         let redirected_for = match enrollment {
             Some((CachedEnrollment::UpToDate, age)) => age,
@@ -136,13 +141,19 @@ impl BatchRunner<'_> {
             has_unconfirmed_write: term.cache.has_unconfirmed_write(&member.device, destination),
             has_hook: scope.is_some_and(|scope| term.has_hook(scope)),
             hubs: Arc::clone(&self.hubs),
+            guarded,
+            held_for: moves.holds.age(&member),
         };
         let (check, actions) = MemberCheck::start(member.state, known);
-        let (mut job, mut registration) = (MemberJob { member, check, update: None, actions }, None);
+        let mut job = MemberJob { member, check, update: None, actions };
+        let mut registration = None;
+        let mut reading = MemberReading::default();
         while let Some(request) = job.check.request() {
             let device = &job.member.device;
             let result = match request {
-                CheckRequest::Record(MemberEvent::Instructed) | CheckRequest::WriteEnrollment => break,
+                CheckRequest::Record(MemberEvent::Instructed)
+                | CheckRequest::ConfirmEmptyQueue(_)
+                | CheckRequest::WriteEnrollment => break,
                 CheckRequest::ReadEnrollment => {
                     let result = moves
                         .steps
@@ -158,8 +169,19 @@ impl BatchRunner<'_> {
                         observation
                     })
                 }
-                CheckRequest::ReadGroup => moves.groups.read_member_group(device, epoch, destination).await,
-                CheckRequest::ReadIdentity(hub) => moves.steps.read_member_identity(device, hub).await,
+                CheckRequest::ReadGroup => {
+                    moves.groups.read_member_group(device, epoch, destination, guarded).await
+                }
+                CheckRequest::ReadIdentity(hub) => {
+                    let needs_consent = self.migration.guarded.is_some();
+                    moves.steps.read_member_identity(device, hub, needs_consent, &mut reading).await
+                }
+                CheckRequest::ReadLosses(hub) => {
+                    moves
+                        .steps
+                        .read_member_losses(&job.member, hub, std::mem::take(&mut reading), guarded)
+                        .await
+                }
                 CheckRequest::PrepareWrite { reserves_registration } => {
                     let result =
                         moves.steps.prepare_update(job.update.as_mut()?, reserves_registration).await;
@@ -208,6 +230,7 @@ impl BatchRunner<'_> {
             return Vec::new();
         }
         self.record_requested(&mut jobs, MemberEvent::Instructed).await;
+        join_all(jobs.iter_mut().map(|job| self.confirm_empty_queue(job))).await;
         let mut writers = jobs_requesting(&mut jobs, CheckRequest::WriteEnrollment);
         let updates = writers.iter_mut().filter_map(|job| job.update.take()).collect();
         let mut results = self.context.moves.leader.enrollments.write(updates).await;
@@ -217,6 +240,13 @@ impl BatchRunner<'_> {
         }
         self.record_requested(&mut jobs, MemberEvent::Uninstructed).await;
         jobs
+    }
+
+    async fn confirm_empty_queue(&self, job: &mut MemberJob) {
+        if let Some(CheckRequest::ConfirmEmptyQueue(hub)) = job.check.request() {
+            let result = self.context.moves.steps.confirm_empty_queue(&job.member.device, hub).await;
+            self.observe(job, result.unwrap_or_else(Into::into));
+        }
     }
 
     /// Commits `event` for the jobs that request it.
@@ -255,6 +285,7 @@ impl BatchRunner<'_> {
         let MemberJob { mut member, check, actions, .. } = job;
         let PendingMember { device, epoch, state, .. } = &member;
         let mut is_started = false;
+        let mut is_deferred = false;
         let mut may_move_soon = false;
         let mut nudge_is_directed = None;
         for action in actions {
@@ -279,12 +310,19 @@ impl BatchRunner<'_> {
                 CheckAction::CountStart => is_started = true,
                 CheckAction::CountProgress => summary.has_progress = true,
                 CheckAction::RetryAfter(delay) => {
+                    is_deferred = true;
                     summary.deferred += 1;
                     summary.retry_after = Some(summary.retry_after.unwrap_or(delay).min(delay));
                 }
                 CheckAction::SuspendScope => summary.suspends_scope = true,
             }
         }
+        // A check that has ended early, such as for lack of budget, says nothing about an earlier hold.
+        let hold = check.hold();
+        if hold.is_some() || !is_deferred {
+            moves.holds.set(&member, hold);
+        }
+        let held = hold.map(|hold| (hold.kinds, moves.holds.age(&member)));
         if is_started {
             summary.started += 1;
             member.state.is_instructed = true;
@@ -294,6 +332,7 @@ impl BatchRunner<'_> {
             waits: check.waits(),
             may_move_soon,
             nudge_is_directed,
+            held,
         });
     }
 

@@ -7,6 +7,7 @@
 //! - Its destination has shown a new connection, and DPS has had the time to catch up.
 //! - Its turn comes. Hub queries lag, and do not show an operator's change in DPS.
 //! - It has answered its nudge.
+//! - The operator accepts a risk for which it is held.
 //! - All marks are dropped: for a new leader, direction or nudge, or after a change of a hub or a group.
 //!
 //! DPS bills each call, so a member *rests* between the checks that no sign has caused.
@@ -14,6 +15,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use berth_core::HubNo;
+use berth_core::risk::RiskKinds;
 
 use crate::member::signs::HubRow;
 use crate::members::PendingMember;
@@ -39,6 +41,8 @@ pub(super) struct Mark {
     pub(super) row: HubRow,
     /// `None` if the last check allowed no nudge. Otherwise true if DPS would send the device to its destination.
     pub(super) nudge_is_directed: Option<bool>,
+    /// The risks for which the last check has held the member.
+    pub(super) held_for: RiskKinds,
     /// The member is in the queue of `watch`.
     pub(super) is_watched: bool,
 }
@@ -109,8 +113,17 @@ impl Marks {
         self.chunks.values_mut().flatten().for_each(|mark| mark.waits_in = None);
     }
 
+    /// Makes the members due that were held for a risk that is no longer `guarded`.
+    pub(super) fn make_released_due(&mut self, guarded: RiskKinds) {
+        let released =
+            self.chunks.values_mut().flatten().filter(|mark| !(mark.held_for - guarded).is_empty());
+        released.for_each(|mark| mark.waits_in = None);
+    }
+
+    /// Omits the members that would lose data. In a sleepy fleet, each queue that empties would cause a read of all others.
     pub(super) fn make_uninstructed_due(&mut self) {
-        for mark in self.chunks.values_mut().flatten() {
+        let marks = self.chunks.values_mut().flatten();
+        for mark in marks.filter(|mark| (mark.held_for & RiskKinds::LOSSES).is_empty()) {
             mark.waits_in.take_if(|version| !version.is_instructed);
         }
     }

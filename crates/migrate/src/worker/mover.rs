@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use berth_core::MigrationAction;
 use berth_core::member_check::{GROUP_WITHOUT_HOOK, KnownHubs};
+use berth_core::risk::RiskKinds;
 use berth_reconcile::{BULK_WRITE_MAX, millis};
 
 use super::batch::{BatchRunner, BatchSummary};
@@ -89,12 +90,13 @@ impl Mover {
         self.passes.values().map(|pass| pass.not_before_ms).chain(self.watch.next_work_ms()).min()
     }
 
-    /// Runs the batches that are due. `migration` may have released another wave.
+    /// Runs the batches that are due. `migration` may have released another wave, or accepted a risk.
     pub(super) async fn run_round(&mut self, migration: ActiveMigration) -> Round {
         self.marks.now_s =
             u32::try_from(self.context.now_ms().saturating_sub(self.created_ms) / 1_000).unwrap_or(u32::MAX);
         if migration != self.migration {
             self.changed_s = self.marks.now_s;
+            self.marks.make_released_due(migration.guarded.unwrap_or_default());
             self.migration = migration;
             self.passes.clear();
             self.blocked.clear();
@@ -321,10 +323,19 @@ impl Mover {
             // No query shows that an operator has removed an obstacle.
             let is_blocked =
                 self.context.moves.reasons.is_blocked(&checked.member.device, checked.member.epoch);
-            let rests_until_s = if is_blocked { 0 } else { self.marks.now_s.saturating_add(self.rest_s()) };
+            let (held_for, age) = checked.held.unwrap_or_default();
+            let rest_s = match is_blocked {
+                // Each check of a held member spends daily messages of its hubs.
+                _ if !(held_for & RiskKinds::LOSSES).is_empty() => u32::try_from(age.as_secs())
+                    .map_or(REST_MAX_S, |age_s| (age_s / REST_DIVISOR).min(REST_MAX_S)),
+                true => 0,
+                false => self.rest_s(),
+            };
+            let rests_until_s = self.marks.now_s.saturating_add(rest_s);
             self.marks.update(&checked.member, |mark| {
                 mark.nudge_is_directed = checked.nudge_is_directed;
                 mark.rests_until_s = rests_until_s;
+                mark.held_for = held_for;
             });
             if checked.may_move_soon {
                 self.start_watching(checked.member);
@@ -339,7 +350,7 @@ impl Mover {
 
     /// Adds the new reasons of a finished pass to the migration's history.
     async fn report_blocked(&self, mut blocked: BlockedMembers) {
-        let Context { term, scope, .. } = &*self.context;
+        let Context { term, scope, moves, .. } = &*self.context;
         let no = self.migration.no;
         // A new leader learns of the hook only when a device registers, which may have happened during the pass.
         if scope.is_some_and(|scope| term.has_hook(scope)) {
@@ -348,6 +359,7 @@ impl Mover {
         let directory = &term.directory;
         let remarks = directory.newest().migrations().get(no).map(|migration| blocked.remarks(migration));
         for (reason, remark) in remarks.unwrap_or_default() {
+            let reason = moves.holds.without_withheld_command(no, reason.clone());
             tracing::warn!(migration = no.0, remark, %reason, "members need attention");
             if let Err(error) = propose(directory, (ACTOR, &remark), no, None, MigrationAction::Remark).await
             {

@@ -3,14 +3,13 @@
 use std::time::Duration;
 
 use berth_core::member_check::{CachedEnrollment, MoveState};
-use berth_reconcile::{BULK_WRITE_MAX, missing_dps_reason};
+use berth_reconcile::{BULK_WRITE_MAX, QUERY_DEVICES_MAX, missing_dps_reason};
 use berth_store::machine::RowDamage;
 
 use super::Context;
 use super::blocked::BlockedMembers;
 use super::mover::Mover;
 use super::pass::{MemberPass, PassKind};
-use crate::member::signs::QUERY_DEVICES_MAX;
 use crate::members::{MemberRow, PendingMember, member_rows};
 
 /// Maximum batch size. The other passes and other migrations wait for a batch.

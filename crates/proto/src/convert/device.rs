@@ -306,7 +306,7 @@ pub fn filter_labels(map: &BTreeMap<String, String>) -> Result<Labels, ApiError>
 /// Returns the value of a `doubt` field.
 pub fn doubt_message(doubt: Option<Doubt>) -> i32 {
     i32::from(match doubt {
-        None => v1::Doubt::Unspecified,
+        None | Some(Doubt::Leaving { .. }) => v1::Doubt::Unspecified,
         Some(Doubt::Switched { .. }) => v1::Doubt::Switched,
         Some(Doubt::Returning { .. }) => v1::Doubt::Returning,
         Some(Doubt::Marked(_)) => v1::Doubt::SeenElsewhere,

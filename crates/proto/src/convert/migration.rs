@@ -8,10 +8,11 @@ use std::time::Duration;
 
 use berth_core::migration::{
     AbortRule, Chunk, MIGRATION_NAME_BYTES_MAX, MemberOutcome, MemberPhase, MemberTally, Migration,
-    MigrationSpec, Migrations, Mode, OutcomeCounts, PairCounts, Phase, PhaseChange, Population, READY_PARTS,
-    ROUTES_BYTES_MAX, ROUTES_MAX, Ramp, SHARE_PARTS, Selector, Target, WAVES_MAX, Wave, WaveSize,
-    is_without_lever,
+    MigrationSpec, Migrations, Mode, Nudge, OutcomeCounts, PairCounts, Phase, PhaseChange, Population,
+    READY_PARTS, ROUTES_BYTES_MAX, ROUTES_MAX, Ramp, SHARE_PARTS, Selector, Target, WAVES_MAX, Wave,
+    WaveSize, is_without_lever,
 };
+use berth_core::risk::RiskKinds;
 use berth_core::{
     HubName, HubNo, Labels, Mapping, MigrationAction, MigrationNo, MigrationStep, PlaceState, Revision,
     RouteKey, ScopeName, StampName, StampNo, Timestamp, Topology,
@@ -87,6 +88,7 @@ pub fn migration_spec_from(
     let routes = routes_from(v, "spec.routes", &message.routes);
     let traffic = traffic_from(v, "spec.traffic", &message.traffic);
     let ramp = ramp_from(v, message.ramp);
+    let accepted = v.check("spec.accept", RiskKinds::parse(&message.accept));
     violations.finish()?;
     let spec = || {
         Some(MigrationSpec {
@@ -103,6 +105,7 @@ pub fn migration_spec_from(
             ramp: ramp?,
             planned: None,
             is_source_lost: message.source_lost,
+            accepted: accepted?,
         })
     };
     spec().ok_or_else(|| ApiError::invalid("spec", "is malformed"))
@@ -121,10 +124,14 @@ pub fn evacuation_from(request: &v1::EvacuateRequest) -> Result<MigrationSpec, A
     let routes = routes_from(v, "routes", &request.routes);
     let traffic = traffic_from(v, "traffic", &request.traffic);
     let name = name_from(v, &request.display_name);
-    if !request.nudge_method.is_empty() && !request.nudge_property.is_empty() {
-        v.add("nudge_property", "cannot be combined with nudge_method; set one of them");
-    }
-    let nudge = nudge_from_parts(request.nudge_method.clone(), request.nudge_property.clone(), 0);
+    let nudge = spec_nudge(
+        v,
+        "",
+        request.nudge_method.clone(),
+        request.nudge_property.clone(),
+        request.disconnect_seconds,
+    );
+    let accepted = v.check("accept", RiskKinds::parse(&request.accept));
     violations.finish()?;
     let (Some(source), Some(target), Some(routes), Some(traffic), Some(name)) =
         (source, target, routes, traffic, name)
@@ -150,6 +157,7 @@ pub fn evacuation_from(request: &v1::EvacuateRequest) -> Result<MigrationSpec, A
         ramp: Ramp { nudge, ..Ramp::default() },
         planned: None,
         is_source_lost: request.source_lost,
+        accepted: accepted.unwrap_or_default(),
     })
 }
 
@@ -165,10 +173,8 @@ fn ramp_from(violations: &mut Violations, message: Option<v1::MigrationRamp>) ->
     let ready =
         v.check("spec.ramp.ready_basis_points", message.ready_basis_points.map_or(Ok(READY_PARTS), share));
     let abort = message.abort.map(|abort| abort_from(v, &abort, share));
-    if !message.nudge_method.is_empty() && !message.nudge_property.is_empty() {
-        v.add("spec.ramp.nudge_property", "cannot be combined with nudge_method; set one of them");
-        return None;
-    }
+    let nudge =
+        spec_nudge(v, "spec.ramp.", message.nudge_method, message.nudge_property, message.disconnect_seconds);
     Some(Ramp {
         per_minute: Some(message.devices_per_minute).filter(|rate| *rate > 0),
         ready_parts: ready?,
@@ -176,8 +182,31 @@ fn ramp_from(violations: &mut Violations, message: Option<v1::MigrationRamp>) ->
             Some(abort) => Some(abort?),
             None => None,
         },
-        nudge: nudge_from_parts(message.nudge_method, message.nudge_property, 0),
+        nudge,
     })
+}
+
+/// `prefix` is the path of the message that has the three fields.
+fn spec_nudge(
+    violations: &mut Violations,
+    prefix: &str,
+    method: String,
+    property: String,
+    seconds: u32,
+) -> Option<Nudge> {
+    if !method.is_empty() && !property.is_empty() {
+        violations
+            .add(format!("{prefix}nudge_property"), "cannot be combined with nudge_method; set one of them");
+    }
+    if seconds > 0 {
+        let field = format!("{prefix}disconnect_seconds");
+        if !method.is_empty() || !property.is_empty() {
+            violations.add(field, "cannot be combined with another nudge; remove one");
+        } else if let Some(problem) = Nudge::Disconnect(seconds).problem() {
+            violations.add(field, problem);
+        }
+    }
+    nudge_from_parts(method, property, seconds)
 }
 
 fn abort_from(
@@ -216,13 +245,14 @@ pub fn ramp_message(ramp: &Ramp) -> v1::MigrationRamp {
         late_after: rule.late.map(|(_, seconds)| duration_message(Duration::from_secs(seconds.into()))),
         roll_back: rule.rolls_back,
     });
-    let (nudge_method, nudge_property, _) = nudge_parts(ramp.nudge.as_ref());
+    let (nudge_method, nudge_property, disconnect_seconds) = nudge_parts(ramp.nudge.as_ref());
     v1::MigrationRamp {
         devices_per_minute: ramp.per_minute.unwrap_or(0),
         ready_basis_points: Some(ramp.ready_parts.into()),
         abort,
         nudge_method,
         nudge_property,
+        disconnect_seconds,
     }
 }
 
@@ -347,6 +377,7 @@ pub fn migration_spec_message(spec: &MigrationSpec) -> v1::MigrationSpec {
         overcommit: spec.overcommits,
         automatic: spec.is_automatic,
         source_lost: spec.is_source_lost,
+        accept: spec.accepted.names(),
         ramp: (spec.ramp != Ramp::default()).then(|| ramp_message(&spec.ramp)),
         traffic: spec.traffic.iter().map(step_message).collect(),
         population: Some(population),
@@ -393,6 +424,7 @@ pub fn migration_message(topology: &Topology, migration: &Migration) -> v1::Migr
         display_name: spec.name.clone(),
         spec: Some(v1::MigrationSpec {
             ramp: (ramp != Ramp::default()).then(|| ramp_message(&ramp)),
+            accept: head.accepted.unwrap_or_default().names(),
             ..migration_spec_message(spec)
         }),
         phase: phase_message(head.phase) as i32,
@@ -560,6 +592,7 @@ pub fn move_message(
         phase: member_phase_message(phase) as i32,
         retry_after: retry_after.filter(|_| may_change).map(duration_message),
         returning,
+        holds_messages: migration.holds_messages(&member, mapping.hub?),
     })
 }
 

@@ -20,6 +20,7 @@ pub fn risk_message(risk: Risk) -> v1::Risk {
         found: risk.found,
         commands: risk.commands,
         undo_commands: risk.undo_commands,
+        accept: risk.accept.names(),
     }
 }
 

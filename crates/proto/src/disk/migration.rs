@@ -5,6 +5,7 @@ use berth_core::migration::{
     AbortRule, MemberOutcome, MemberTally, Members, MigrationHead, MigrationSpec, Mode, Nudge, OutcomeCounts,
     PairCounts, Phase, PhaseChange, Population, Ramp, Selector, Target, WaveSize, WaveState,
 };
+use berth_core::risk::RiskKinds;
 use berth_core::{
     DeviceId, HubName, HubNo, MigrationNo, Revision, RouteKey, ScopeName, StampName, StampNo, Status,
     Timestamp,
@@ -17,7 +18,8 @@ use crate::internal::disk_place::Place;
 use crate::internal::disk_wave_size::Size;
 use crate::internal::{
     DiskHubList, DiskMembers, DiskMigrationHead, DiskMigrationSpec, DiskNudge, DiskPhaseChange, DiskPlace,
-    DiskRamp, DiskSelector, DiskTrial, DiskTriple, DiskTurnedRoute, DiskWaveSize, DiskWaveState,
+    DiskRamp, DiskRiskKinds, DiskSelector, DiskTrial, DiskTriple, DiskTurnedRoute, DiskWaveSize,
+    DiskWaveState,
 };
 use crate::nudge::{nudge_from_parts, nudge_parts};
 
@@ -43,6 +45,7 @@ pub fn encode_migration_spec(spec: &MigrationSpec) -> Vec<u8> {
         traffic: disk_steps(&spec.traffic),
         planned: spec.planned.map(|Members { members, digest }| DiskMembers { members, digest }),
         is_source_lost: spec.is_source_lost,
+        accepted: spec.accepted.names(),
     })
 }
 
@@ -76,12 +79,13 @@ pub fn decode_migration_spec(bytes: &[u8]) -> Result<MigrationSpec, CodecError> 
         ramp: disk.ramp.map_or_else(|| Ok(Ramp::default()), |ramp| core_ramp(TYPE_NAME, ramp))?,
         planned: disk.planned.map(|DiskMembers { members, digest }| Members { members, digest }),
         is_source_lost: disk.is_source_lost,
+        accepted: or_invalid(TYPE_NAME, RiskKinds::parse(&disk.accepted))?,
     })
 }
 
 fn disk_ramp(ramp: &Ramp) -> DiskRamp {
     let late = ramp.abort.and_then(|rule| rule.late);
-    let (method, property, _) = nudge_parts(ramp.nudge.as_ref());
+    let (method, property, disconnect_seconds) = nudge_parts(ramp.nudge.as_ref());
     DiskRamp {
         per_minute: ramp.per_minute,
         ready_parts: ramp.ready_parts.into(),
@@ -92,6 +96,7 @@ fn disk_ramp(ramp: &Ramp) -> DiskRamp {
         rolls_back: ramp.abort.is_some_and(|rule| rule.rolls_back),
         nudge: method,
         nudge_property: property,
+        disconnect_seconds,
     }
 }
 
@@ -104,7 +109,7 @@ fn core_ramp(type_name: &'static str, disk: DiskRamp) -> Result<Ramp, CodecError
         per_minute: disk.per_minute,
         ready_parts: parts(disk.ready_parts)?,
         abort: disk.has_abort.then_some(abort),
-        nudge: nudge_from_parts(disk.nudge, disk.nudge_property, 0),
+        nudge: nudge_from_parts(disk.nudge, disk.nudge_property, disk.disconnect_seconds),
     })
 }
 
@@ -214,6 +219,7 @@ pub fn encode_migration_head(head: &MigrationHead) -> Vec<u8> {
         nudge: head.nudge.as_ref().map(|(_, nudge)| disk_nudge(nudge.as_ref())),
         unreadable_hubs: head.unreadable_hubs.as_deref().map(disk_hub_list),
         trial: head.trial.as_ref().map(disk_trial),
+        accepted: head.accepted.map(|kinds| DiskRiskKinds { names: kinds.names() }),
         next_change: head.next_history_key,
         without_lever: head.without_lever,
         excused: head.failed_at_resume,
@@ -265,6 +271,10 @@ pub fn decode_migration_head(bytes: &[u8]) -> Result<MigrationHead, CodecError> 
         nudge: disk.nudge_revision.map(|revision| (Revision(revision), disk.nudge.and_then(core_nudge))),
         unreadable_hubs: disk.unreadable_hubs.map(core_hub_list),
         trial: disk.trial.map(|trial| core_trial(TYPE_NAME, &trial)).transpose()?,
+        accepted: disk
+            .accepted
+            .map(|kinds| or_invalid(TYPE_NAME, RiskKinds::parse(kinds.names)))
+            .transpose()?,
         next_history_key: disk.next_change,
     })
 }

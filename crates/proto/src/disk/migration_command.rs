@@ -17,6 +17,7 @@
 //! Any other action is a protobuf message.
 
 use berth_core::migration::Rollback;
+use berth_core::risk::RiskKinds;
 use berth_core::{
     BATCH_DEVICES_MAX, ChunkNo, DeviceId, Epoch, EvidenceSource, HubName, MemberEvent, MemberUpdate,
     MigrationAction, MigrationNo, MigrationStep, Revision, StageChunk, WaveNo,
@@ -29,7 +30,7 @@ use super::migration::{core_hub_list, core_nudge, core_trial, disk_hub_list, dis
 use super::traffic::{core_traffic_update, disk_traffic_update};
 use super::{ByteReader, CodecError, or_invalid, put_short_text, put_varint};
 use crate::internal::disk_migration_verb::Verb as DiskVerb;
-use crate::internal::{DiskFold, DiskMigrationVerb, DiskRollback};
+use crate::internal::{DiskFold, DiskMigrationVerb, DiskRiskKinds, DiskRollback};
 
 const TYPE_NAME: &str = "migration step";
 const FORM_STAGE: u8 = 1;
@@ -51,7 +52,11 @@ pub(super) fn put_step(out: &mut Vec<u8>, step: &MigrationStep) -> Result<(), Co
         MigrationAction::Stage(chunk) => put_stage(out, chunk),
         MigrationAction::UpdateMembers(update) => put_update(out, update),
         other => {
-            let message = DiskMigrationVerb { verb: disk_action(other) };
+            let accepts = match other {
+                MigrationAction::Accepting(kinds, _) => Some(DiskRiskKinds { names: kinds.names() }),
+                _ => None,
+            };
+            let message = DiskMigrationVerb { verb: disk_action(other), accepts };
             out.extend_from_slice(&message.encode_to_vec());
             Ok(())
         }
@@ -171,12 +176,19 @@ fn disk_action(action: &MigrationAction) -> Option<DiskVerb> {
         MigrationAction::Remember(memo) => DiskVerb::Remember(disk_memo(memo)),
         MigrationAction::RecordUnreadable(hubs) => DiskVerb::RecordUnreadable(disk_hub_list(hubs)),
         MigrationAction::Trial(trial) => DiskVerb::Trial(disk_trial(trial)),
+        MigrationAction::Accepting(_, action) => return disk_action(action),
         MigrationAction::Stage(_) | MigrationAction::UpdateMembers(_) => return None,
     })
 }
 
 fn core_action(message: DiskMigrationVerb) -> Result<MigrationAction, CodecError> {
-    Ok(match message.verb.ok_or(CodecError::Unknown { type_name: TYPE_NAME, found: 0 })? {
+    let action = core_verb(message.verb.ok_or(CodecError::Unknown { type_name: TYPE_NAME, found: 0 })?)?;
+    let Some(kinds) = message.accepts else { return Ok(action) };
+    Ok(MigrationAction::Accepting(or_invalid(TYPE_NAME, RiskKinds::parse(kinds.names))?, Box::new(action)))
+}
+
+fn core_verb(verb: DiskVerb) -> Result<MigrationAction, CodecError> {
+    Ok(match verb {
         DiskVerb::Open(_) => MigrationAction::BeginStaging,
         DiskVerb::Seal(_) => MigrationAction::Seal,
         DiskVerb::Start(accepts_no_lever) => MigrationAction::Start { accepts_no_lever },

@@ -142,7 +142,8 @@ pub(super) fn read(
         | ErrorReason::TlsRequired
         | ErrorReason::IssuerUnavailable
         | ErrorReason::HistoryTrimmed
-        | ErrorReason::FeatureLevelTooLow => {
+        | ErrorReason::FeatureLevelTooLow
+        | ErrorReason::RiskNotAccepted => {
             let prefix = format!("{}: ", reason_text(reason));
             let message = status.message().strip_prefix(&prefix).unwrap_or(status.message());
             (status.code() != Code::Ok).then(|| ApiError::with_reason(status.code(), reason, message))

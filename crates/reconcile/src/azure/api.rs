@@ -303,3 +303,7 @@ pub fn observe_status(is_enabled: bool, reason: Option<&str>) -> ObservedIdentit
 pub fn twin_identity(twin: &Twin) -> ObservedIdentity {
     observe_status(twin.is_enabled(), twin.status_reason.as_deref())
 }
+
+pub(crate) fn registry_identity(identity: &hub::Identity) -> ObservedIdentity {
+    observe_status(identity.is_enabled(), identity.status_reason.as_deref())
+}

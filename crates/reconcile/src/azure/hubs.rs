@@ -10,7 +10,7 @@ use berth_core::{DeviceId, Hub, Timestamp};
 use serde_json::Value;
 
 use super::Azure;
-use super::api::{AzureApiFuture, observe_status};
+use super::api::{AzureApiFuture, observe_status, registry_identity};
 use super::client::{first_page, page_query};
 use super::errors::{AzureApiError, classify_hub_error, hub_refusal, unless_missing};
 use super::gate::{BudgetStatus, Gate, Priority};
@@ -79,21 +79,31 @@ impl Azure {
         device: &DeviceId,
         priority: Priority,
     ) -> QueryResult<HubFact> {
+        let Some(found) = self.registry_entry(hub, device, priority).await? else {
+            return Ok(HubFact::Lacks);
+        };
+        Ok(HubFact::Has(HubIdentity {
+            is_connected: found.connection_state == Some(ConnectionState::Connected),
+            last_active: activity(found.last_activity_time),
+            status: identity_status(found.is_enabled(), found.status_reason.as_deref()),
+        }))
+    }
+
+    pub(crate) async fn registry_entry(
+        &self,
+        hub: &Hub,
+        device: &DeviceId,
+        priority: Priority,
+    ) -> QueryResult<Option<Identity>> {
         let id = azure_id(device)?;
         let gate = self.registry_gate(hub).with_report_share(GET_IDENTITY, 1, priority)?;
         let found =
             gate.call(GET_IDENTITY, priority, || self.access.api.read_identity(&hub.name, &id)).await?;
-        let Some(found) = found else { return Ok(HubFact::Lacks) };
-        let fact = HubFact::Has(HubIdentity {
-            is_connected: found.connection_state == Some(ConnectionState::Connected),
-            last_active: activity(found.last_activity_time),
-            status: identity_status(found.is_enabled(), found.status_reason.as_deref()),
-        });
         // After a restore, no migration may know that this hub has markers.
-        if fact.identity() == ObservedIdentity::Marked {
+        if found.as_ref().map(registry_identity) == Some(ObservedIdentity::Marked) {
             self.markers.add(hub.no, device);
         }
-        Ok(fact)
+        Ok(found)
     }
 
     /// Reads the status of an identity in the registry.

@@ -297,6 +297,7 @@ fn to_message(request: &AllocationRequest) -> peer::Allocate {
         device_id: text(request.device.as_ref().map(DeviceId::to_string)),
         linked_hubs: request.linked_hubs.iter().map(HubName::to_string).collect(),
         current_hub: text(request.current_hub.as_ref().map(HubName::to_string)),
+        resets_twin: request.resets_twin,
         stamp_labels: pairs(&request.stamp_labels),
         route: request.route.as_ref().map(|route| text(route.key().map(ToString::to_string))),
         device_labels: pairs(&request.device_labels),
@@ -328,6 +329,7 @@ fn from_message(message: &peer::Allocate) -> Result<AllocationRequest, ApiError>
             .map(|name| HubName::parse(&name))
             .transpose()
             .map_err(|e| invalid("current_hub")(&e))?,
+        resets_twin: message.resets_twin,
         stamp_labels: Labels::parse(&message.stamp_labels).map_err(|e| invalid("stamp_labels")(&e))?,
         route: message.route.as_deref().map(RequestedRoute::parse),
         device_labels: Labels::parse(&message.device_labels).map_err(|e| invalid("device_labels")(&e))?,

@@ -57,6 +57,7 @@ struct CallEnrollment {
 #[serde(rename_all = "camelCase")]
 struct ReprovisionPolicy {
     update_hub_assignment: Option<bool>,
+    migrate_device_data: Option<bool>,
 }
 
 #[derive(Debug, Deserialize)]
@@ -90,6 +91,7 @@ impl HookCall {
                 device,
                 linked_hubs,
                 current_hub,
+                resets_twin: body.resets_twin(),
                 stamp_labels,
                 route: parse_route(query),
                 device_labels,
@@ -111,6 +113,13 @@ impl HookCall {
 }
 
 impl CallBody {
+    /// A missing policy carries the twin.
+    fn resets_twin(&self) -> bool {
+        let enrollment = self.individual_enrollment.as_ref().or(self.enrollment_group.as_ref());
+        enrollment.and_then(|enrollment| enrollment.reprovision_policy.as_ref()?.migrate_device_data)
+            == Some(false)
+    }
+
     /// Returns the device ID at the hub, if the call determines it. This is the individual enrollment's
     /// device ID, or the current ID if the device keeps it.
     fn device_id(&self, registration: &RegistrationId) -> Result<Option<DeviceId>, MalformedCall> {

@@ -4,13 +4,20 @@ use std::time::Duration;
 
 use berth_core::allocation::AllocationRequest;
 use berth_core::hop::{Hop, Record};
-use berth_core::{DeviceId, HubName, HubNo};
+use berth_core::migration::Phase;
+use berth_core::risk::{RiskKind, RiskKinds};
+use berth_core::{DeviceId, Hub, HubName, HubNo};
 use berth_store::machine::Snapshot;
 
 use super::allocate::Allocator;
+use crate::outcome::QueryResult;
+use crate::probes::hub_health::{HubHealth, ReadRules};
 
-/// Time limit for the identity. DPS and the device wait for the hook's response.
+/// Time limit for the reads at the hubs. DPS and the device wait for the hook's response.
 const READ_TIMEOUT: Duration = Duration::from_secs(3);
+/// For these kinds, the hook trusts the leader's check. The others come with the twin at the origin, at no cost.
+const CHECKED_ONCE: RiskKinds =
+    RiskKinds::of(&[RiskKind::TwinOverwritten, RiskKind::Modules, RiskKind::NotChecked]);
 
 /// Returns the hub at which a device must register, if it is a member of a migration.
 pub(super) fn member_destination(snapshot: &Snapshot, device: &DeviceId) -> Option<HubNo> {
@@ -29,29 +36,92 @@ impl Allocator {
     ) -> Option<HubName> {
         let topology = snapshot.topology();
         let mapping = snapshot.device(device).ok()??;
-        let origin =
-            topology.resolve_hub(request.current_hub.as_ref()?).filter(|hub| hub.no != destination)?;
-        if !request.linked_hubs.iter().any(|offered| offered.same_hub(&origin.name)) {
+        let member = mapping.member?;
+        let migration = snapshot.migrations().get(member.migration)?;
+        let is_rollback = migration.head.phase == Phase::RollingBack;
+        // Before its wave and during a pause, a member is only sent to its mapped hub. Any other device is too.
+        let is_moving = destination == if is_rollback { member.source } else { member.target };
+        let guarded = if is_moving { migration.guarded() } else { None };
+        let (origin, record) = match &request.current_hub {
+            Some(name) => (topology.resolve_hub(name)?, Record::Origin),
+            // Without a record, DPS would not carry the twin of an imported device. A registration at its source creates one.
+            None if !is_rollback && guarded?.has(RiskKind::TwinNotCarried) => {
+                (topology.hub(member.source)?, Record::Absent)
+            }
+            None => return None,
+        };
+        if origin.no == destination
+            || !request.linked_hubs.iter().any(|offered| offered.same_hub(&origin.name))
+        {
             return None;
         }
+        let health = &self.reconciler.leader()?.health;
         let mut hop = Hop {
-            record: Record::Origin,
+            record,
             switches_first: mapping.hub == Some(destination),
+            deletes_record: health.is_lost(snapshot, origin, Some(migration)),
             ..Hop::default()
         };
-        let health = &self.reconciler.leader()?.health;
+        hop.enrollment.policy.resets_twin = request.resets_twin;
         hop.destination.health = health.of(topology, destination);
-        let is_unchecked = snapshot.migrations().awaits_instruction(&mapping);
-        let read = health.identity_before_move(device, origin.no);
-        match tokio::time::timeout(READ_TIMEOUT, read).await {
-            Ok(Ok(identity)) => hop.origin.identity = identity,
-            Ok(Err(error)) if error.cause.is_closed_hub() => return Some(origin.name.clone()),
-            // The registry's budget is often spent during a move. The member stays until its own check has read it.
-            _ if is_unchecked && health.requires_registry(device, origin) => {
-                return Some(origin.name.clone());
+        let visit = Visit {
+            health,
+            device,
+            origin,
+            destination,
+            is_checked: member.is_instructed && !is_rollback,
+            guarded,
+        };
+        let is_held = match tokio::time::timeout(READ_TIMEOUT, visit.awaited(&mut hop)).await {
+            Ok(Ok(awaited)) => !awaited.is_empty(),
+            Ok(Err(error)) if error.cause.is_closed_hub() => true,
+            // The budgets are often spent during a move. The member stays until its own check has read it.
+            _ if guarded.is_some() => visit.waits_if_unread() && hop.can_lose(),
+            _ => {
+                snapshot.migrations().awaits_instruction(&mapping) && health.requires_registry(device, origin)
             }
-            _ => {}
+        };
+        (is_held || hop.is_held()).then(|| origin.name.clone())
+    }
+}
+
+/// One registration of a member.
+struct Visit<'a> {
+    health: &'a HubHealth,
+    device: &'a DeviceId,
+    origin: &'a Hub,
+    destination: HubNo,
+    /// The leader has read both hubs, and has then instructed the member.
+    is_checked: bool,
+    /// See [`berth_core::migration::Migration::guarded`].
+    guarded: Option<RiskKinds>,
+}
+
+impl Visit<'_> {
+    /// Adds the hubs' facts to `hop`. Returns the risks for which the member stays.
+    async fn awaited(&self, hop: &mut Hop) -> QueryResult<RiskKinds> {
+        let mut guarded = self.guarded.unwrap_or_default();
+        // A hub that closes after the check could hide a revocation, so it holds the member unless that is accepted.
+        let relies_on_check = self.is_checked && guarded.has(RiskKind::NotChecked);
+        let rules = ReadRules {
+            confirms_absence: hop.record == Record::Origin,
+            needs_consent: self.guarded.is_some() && !relies_on_check,
+        };
+        let origin = self.health.read_member(self.device, self.origin.no, rules).await?;
+        hop.origin = origin.end;
+        if !hop.can_lose() {
+            return Ok(RiskKinds::NONE);
         }
-        hop.is_held().then(|| origin.name.clone())
+        if self.is_checked {
+            guarded = guarded - CHECKED_ONCE;
+        }
+        let hubs = (self.origin.no, self.destination);
+        let readings = self.health.read_losses(self.device, hubs, origin, guarded, Vec::new).await?;
+        readings.add_to(hop);
+        Ok(hop.awaited(guarded, readings.unread.is_some()))
+    }
+
+    fn waits_if_unread(&self) -> bool {
+        !self.is_checked && self.guarded.is_some_and(|kinds| kinds.has(RiskKind::NotChecked))
     }
 }

@@ -32,6 +32,7 @@ metrics_struct! {
             "Devices that Azure has not seen at the hub that lookups return (complete only on the leader)";
         disabled: Gauge => "disconnected_devices",
             "Devices that the disconnect nudge has disabled and not yet enabled (leader only)";
+        blocked_migrations: Gauge => "blocked_migrations", "Migrations that wait until an operator acts (leader only)";
         odd_rows: Counter => "azure_odd_rows", "Malformed rows in Azure listings";
         distrusted: Family<PlaceLabel, Counter>
             => "azure_listings_distrusted", "Azure listings that a sweep ignored because they were incomplete";
@@ -56,6 +57,10 @@ impl ReconcileMetrics {
     pub fn set_devices(&self, unreachable: u64, disabled: u64) {
         self.unreachable.set(gauge_value(unreachable));
         self.disabled.set(gauge_value(disabled));
+    }
+
+    pub fn set_blocked_migrations(&self, count: u64) {
+        self.blocked_migrations.set(gauge_value(count));
     }
 
     /// Counts a report that joined a verification in progress.

@@ -1,23 +1,24 @@
-//! Probes hubs, and reads the members of a move there.
+//! Probes hubs. Its parts read the members of a move there.
 //!
 //! Both prefer twins. A twin shows the identity's status, and a hub allows sixty times as many twin reads as registry reads.
+
+mod members;
+mod modules;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use berth_azure::hub::Twin;
 use berth_core::hop::Health;
 use berth_core::migration::Migration;
-use berth_core::reconcile::ObservedIdentity;
-use berth_core::{DeviceId, Hub, HubNo, Topology};
+use berth_core::{Hub, HubNo, Topology};
 use berth_store::machine::Snapshot;
 use tokio::sync::Mutex;
 
-use crate::azure::api::twin_identity;
-use crate::azure::gate::Priority;
+pub use self::members::MemberReading;
+pub(crate) use self::members::ReadRules;
+use self::modules::ModuleQueries;
 use crate::azure::hubs::HubProbe;
-use crate::outcome::{FailureCause, QueryError, QueryResult};
 use crate::term::Term;
 
 const PROBE_INTERVAL: Duration = Duration::from_secs(30);
@@ -30,6 +31,7 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(10);
 pub struct HubHealth {
     term: Arc<Term>,
     hubs: Arc<parking_lot::Mutex<BTreeMap<HubNo, ProbedHub>>>,
+    modules: Arc<ModuleQueries>,
 }
 
 #[derive(Debug, Default)]
@@ -49,7 +51,7 @@ struct ProbedHub {
 
 impl HubHealth {
     pub(crate) fn new(term: Arc<Term>) -> Self {
-        Self { term, hubs: Arc::default() }
+        Self { term, hubs: Arc::default(), modules: Arc::default() }
     }
 
     /// Returns a hub's health according to the topology and the last probe.
@@ -180,65 +182,5 @@ impl HubHealth {
             probed.refusals = if is_refused { probed.refusals.saturating_add(1) } else { 0 };
         }
         probed.due = self.term.clock.monotonic() + PROBE_INTERVAL;
-    }
-
-    /// Returns `Unknown` if the hub is down. If the hub refuses the read, this fails for a member that must wait, and
-    /// returns `Unknown` for any other device.
-    pub async fn identity_before_move(&self, device: &DeviceId, no: HubNo) -> QueryResult<ObservedIdentity> {
-        Ok(self.twin_before_move(device, no).await?.0)
-    }
-
-    /// Like [`Self::identity_before_move`], but also returns the twin if the hub has shown it.
-    pub async fn twin_before_move(
-        &self,
-        device: &DeviceId,
-        no: HubNo,
-    ) -> QueryResult<(ObservedIdentity, Option<Twin>)> {
-        let hub =
-            self.term.directory.newest().topology().hub(no).cloned().ok_or_else(QueryError::superseded)?;
-        self.probe_if_due(&hub).await;
-        if self.responds(no) == Some(false) && !self.last_probe(no).is_erratic {
-            return Ok((ObservedIdentity::Unknown, None));
-        }
-        match self.read_identity(&hub, device).await {
-            Err(error) if error.cause.is_closed_hub() && !self.requires_identity(device, &hub) => {
-                Ok((ObservedIdentity::Unknown, None))
-            }
-            Err(error) if error.is_from_azure && error.cause == FailureCause::Unavailable => {
-                self.hubs.lock().entry(no).or_default().due = Duration::ZERO;
-                Err(error)
-            }
-            result => result,
-        }
-    }
-
-    async fn read_identity(
-        &self,
-        hub: &Hub,
-        device: &DeviceId,
-    ) -> QueryResult<(ObservedIdentity, Option<Twin>)> {
-        match self.term.azure.twin(hub, device, Priority::Urgent).await {
-            Ok(Some(twin)) => return Ok((twin_identity(&twin), Some(twin))),
-            // A hub may also hide the twin of a disabled device.
-            Ok(None) => {}
-            // The small budget of a registry must not slow a move if the registry is closed too.
-            Err(error) if error.cause.is_closed_hub() && self.is_readable(hub.no) => {}
-            Err(error) => return Err(error),
-        }
-        Ok((self.term.azure.identity(hub, device, Priority::Spare).await?, None))
-    }
-
-    /// Returns true if only the registry can show whether a member may move.
-    pub(crate) fn requires_registry(&self, device: &DeviceId, hub: &Hub) -> bool {
-        self.last_probe(hub.no).refuses_twins && self.requires_identity(device, hub)
-    }
-
-    fn requires_identity(&self, device: &DeviceId, hub: &Hub) -> bool {
-        let snapshot = self.term.directory.newest();
-        let member = snapshot.device(device).ok().flatten().and_then(|mapping| mapping.member);
-        let migration = member.and_then(|member| snapshot.migrations().get(member.migration));
-        migration.is_some_and(|migration| {
-            snapshot.migrations().requires_identities(snapshot.topology(), hub, migration)
-        })
     }
 }

@@ -2,7 +2,7 @@
 
 use berth_core::doubt::{Mark, admits_no_device};
 use berth_core::reconcile::{DriftClass, Evidence, HubFact, ObservedRegistration, Verdict};
-use berth_core::{Command, DeviceId, Epoch, HubName, HubNo, Mapping, SetMark, Timestamp};
+use berth_core::{Command, DeviceId, Epoch, HubName, HubNo, Mapping, SetMark, Timestamp, levels};
 
 use super::Verifier;
 use super::hub_search::HUB_WAIT_MAX;
@@ -102,7 +102,7 @@ impl Verifier {
             None => self.read_for_doubt(hub, device).await,
         };
         // A switch explains that the device is elsewhere, and its migration decides when that doubt ends.
-        let may_mark = snapshot.has_marks()
+        let may_mark = snapshot.has_level(levels::MARKS)
             && snapshot.counted_unreachable_by(device.as_str(), &mapping).is_none()
             && mapping.hub.is_some_and(|hub| evidence.hub(hub) != Some(HubFact::Lacks));
         let mut seen: Option<Mark> = None;

@@ -1,4 +1,4 @@
-//! Decides whether a twin write or a message may go to a mapping that is in doubt.
+//! Decides whether a twin write or a message may go to a mapping that is in doubt, and a message to a device that is leaving.
 //!
 //! The twin at the mapped hub decides, and then DPS. Both reads use only the budget that moves and reports leave over.
 //! A pass settles no member.
@@ -6,7 +6,9 @@
 use std::time::Duration;
 
 use berth_core::doubt::Doubt;
+use berth_core::migration::accept_command;
 use berth_core::reconcile::{DRIFT_TTL_MS, Evidence, HubFact, Source, VerifyTrigger};
+use berth_core::risk::RiskKind;
 use berth_core::{DeviceId, Epoch, Hub, HubNo, Mapping, Timestamp};
 use berth_io::shell;
 use berth_proto::convert::migration_name;
@@ -20,13 +22,14 @@ use super::device::VERIFY_WAIT_MAX;
 use super::singleflight::{FlightKind, FlightRole};
 use crate::azure::gate::Priority;
 use crate::node::budget::{ReportRank, millis};
-use crate::node::directory::served_scope;
+use crate::node::directory::{has_dps, served_scope};
 use crate::outcome::{Finding, overloaded_error};
 use crate::term::held_writes::WriteCheck;
 
 /// A DPS that hangs delays a refusal by this time.
 const DPS_WAIT_MAX: Duration = Duration::from_secs(1);
 const ARRIVAL_POLL_MIN: Duration = Duration::from_millis(250);
+const LEAVING_TTL: Duration = Duration::from_secs(1);
 const RETRY_AFTER_MAX: Duration = Duration::from_secs(60);
 
 impl Verifier {
@@ -35,24 +38,31 @@ impl Verifier {
         &'a self,
         device: &'a DeviceId,
         epoch: Epoch,
+        is_message: bool,
     ) -> BoxFuture<'a, Result<(), ApiError>> {
         Box::pin(async move {
-            let Some((mapping, doubt)) = self.doubted(device, epoch)? else { return Ok(()) };
+            let Some((mapping, doubt)) = self.doubted(device, epoch, is_message)? else { return Ok(()) };
             let now_ms = self.term.clock.now_ms();
             let mut check = self.term.held_writes.lock().last(device, epoch, doubt, now_ms);
-            // In a rollback, the device can leave at any moment, so no pass is remembered.
-            check.passes &= !matches!(doubt, Doubt::Returning { .. });
+            // These devices can leave at any moment, so no pass is remembered.
+            check.passes &= !matches!(doubt, Doubt::Returning { .. } | Doubt::Leaving { .. });
             if !check.passes && now_ms >= check.until_ms {
                 check = self.share_write_check(device, &mapping, check).await?;
             }
             // The check may have ended a mark or moved the mapping, and a rollback may have begun meanwhile.
-            let newest = self.doubted(device, epoch)?.map(|(_, doubt)| doubt);
+            let newest = self.doubted(device, epoch, is_message)?.map(|(_, doubt)| doubt);
             let Some(doubt) = newest.filter(|newest| !check.passes || *newest != doubt) else {
                 self.term.metrics.record_doubted_write("passed");
                 return Ok(());
             };
             self.term.metrics.record_doubted_write("held");
-            let age = Duration::from_millis(now_ms.saturating_sub(doubt.since().0));
+            let mut age = Duration::from_millis(now_ms.saturating_sub(doubt.since().0));
+            // In a long move, a device that was just redirected is disconnected for seconds. Its message should wait.
+            if let Doubt::Leaving { .. } = doubt
+                && let Some(redirected_for) = self.redirected_for(device, &mapping)
+            {
+                age = age.min(redirected_for);
+            }
             let retry_after =
                 if check.is_postponed { DEFAULT_DELAY } else { scale_delay(DEFAULT_DELAY, age) };
             Err(ApiError::Unverified {
@@ -63,8 +73,18 @@ impl Verifier {
         })
     }
 
+    fn redirected_for(&self, device: &DeviceId, mapping: &Mapping) -> Option<Duration> {
+        let destination = self.term.directory.newest().migrations().hub_to_register_at(mapping)?;
+        Some(self.term.cache.enrollment(device, mapping.epoch, destination)?.1)
+    }
+
     /// Returns `None` if the mapping is not in doubt. Fails if it is no longer at `epoch`.
-    fn doubted(&self, device: &DeviceId, epoch: Epoch) -> Result<Option<(Mapping, Doubt)>, ApiError> {
+    fn doubted(
+        &self,
+        device: &DeviceId,
+        epoch: Epoch,
+        is_message: bool,
+    ) -> Result<Option<(Mapping, Doubt)>, ApiError> {
         let snapshot = self.term.directory.newest();
         let Some(mapping) = snapshot.device(device).ok().flatten().filter(|mapping| mapping.epoch == epoch)
         else {
@@ -73,12 +93,15 @@ impl Verifier {
         };
         // If Berth may read neither DPS nor the hub, nothing could end a hold. The device counts as one without DPS.
         let hub = mapping.hub.and_then(|no| snapshot.topology().hub(no));
-        let is_checkable = has_dps_credential(&snapshot, &mapping)
-            || hub.is_some_and(|hub| self.term.azure.has_credential(hub));
-        let doubt = snapshot.doubt(device.as_str(), &mapping);
-        Ok(doubt
-            .filter(|doubt| is_checkable || matches!(doubt, Doubt::Marked(_)))
-            .map(|doubt| (mapping, doubt)))
+        let is_readable = hub.is_some_and(|hub| self.term.azure.has_credential(hub));
+        let is_checkable = is_readable || has_dps_credential(&snapshot, &mapping);
+        let mut doubt = snapshot.doubt(device.as_str(), &mapping);
+        doubt.take_if(|doubt| !is_checkable && !matches!(doubt, Doubt::Marked(_)));
+        // Only its twin shows that a device is connected, and only DPS makes it leave.
+        if is_message && is_readable && has_dps(&snapshot, device, &mapping) {
+            doubt = doubt.or_else(|| Doubt::of_messages(snapshot.migrations(), &mapping));
+        }
+        Ok(doubt.map(|doubt| (mapping, doubt)))
     }
 
     /// These flights have a table of their own, so that a rollout cannot crowd out reports or a migration's polls.
@@ -126,6 +149,7 @@ impl Verifier {
         let has_appeared = (last.has_twin, check.has_twin) == (Some(false), Some(true));
         let now_ms = self.term.clock.now_ms();
         if !check.passes
+            && !matches!(last.doubt, Doubt::Leaving { .. })
             && (has_appeared || now_ms >= last.next_dps_ms)
             && let Some(finding) = self.poll_for_write(device, mapping.epoch).await
         {
@@ -164,6 +188,9 @@ impl Verifier {
                     && fact.is_connected()
                     && self.is_absent_from(target, device).await
             }
+            // A hub without the identity refuses the message, and the app's report then finds the device. If the hub is
+            // closed to Berth, nothing could end a hold.
+            Doubt::Leaving { .. } => fact.is_connected() || matches!(fact, HubFact::Lacks | HubFact::Exempt),
             // The write passes because the mark ends.
             Doubt::Marked(_) => {
                 let mut evidence = Evidence::default();
@@ -202,6 +229,10 @@ fn refusal_ttl(check: &mut WriteCheck, now_ms: u64) -> Duration {
     if check.has_twin == Some(false) && age < MOVE_GRACE_PERIOD {
         return ARRIVAL_POLL_MIN.max(age / 10);
     }
+    // A sleeper can be connected for only a few seconds, and its app then sends to it.
+    if let Doubt::Leaving { .. } = check.doubt {
+        return LEAVING_TTL;
+    }
     check.delays.next_delay()
 }
 
@@ -232,6 +263,10 @@ fn describe(snapshot: &Snapshot, device: &DeviceId, mapping: &Mapping, doubt: Do
             ),
             "wait until Azure confirms its hub".to_owned(),
         ),
+        Doubt::Leaving { migration, .. } => (
+            format!("{} is moving the device, which is not connected", migration_name(migration)),
+            format!("wait for it, or run `{}`", accept_command(migration, RiskKind::QueuedMessages.into())),
+        ),
         Doubt::Marked(mark) => (
             format!("the device was last seen at {}", name(mark.hub)),
             format!(
@@ -243,8 +278,9 @@ fn describe(snapshot: &Snapshot, device: &DeviceId, mapping: &Mapping, doubt: Do
     if !has_dps_credential(snapshot, mapping) && !matches!(doubt, Doubt::Marked(_)) {
         advice = "give its scope a credential, so that DPS can confirm it".to_owned();
     }
+    let payload = if let Doubt::Leaving { .. } = doubt { "message" } else { "write" };
     format!(
-        "{} could lose the write: {cause}; accept_loss sends it anyway; otherwise {advice}",
+        "{} could lose the {payload}: {cause}; accept_loss sends it anyway; otherwise {advice}",
         name(mapping.hub)
     )
 }

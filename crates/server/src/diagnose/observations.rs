@@ -11,7 +11,8 @@ use berth_core::{
     DeviceId, HubName, Mapping, ObjectKind, Registration, RegistrationId, ScopeNo, Timestamp, Topology,
 };
 use berth_io::shell;
-use berth_proto::convert::{risk_message, time_message};
+use berth_json::next_steps::awaited_command;
+use berth_proto::convert::{migration_message, migration_name, risk_message, time_message};
 use berth_proto::error::ApiError;
 use berth_proto::v1;
 use berth_reconcile::{DRIFTS_MAX, DriftAspect, DriftEntry, Term, has_dps, sweep_gaps};
@@ -33,11 +34,16 @@ impl Api {
         &self,
         request: Request<v1::GetObservationsRequest>,
     ) -> Result<Response<v1::GetObservationsResponse>, Status> {
-        let name = request.into_inner().migration;
+        let v1::GetObservationsRequest { migration: name, verdicts_only } = request.into_inner();
         let fresh = self.leader_read().await?;
         let leader = self.leader()?;
         let mut response = v1::GetObservationsResponse::default();
+        response.header = Some(self.header(&fresh));
         let findings = if name.is_empty() {
+            response.verdicts = self.verdicts(&fresh.snapshot).await;
+            if verdicts_only {
+                return Ok(Response::new(response));
+            }
             let retired = leader.outages.lost_identities.retired_devices();
             response.retired_devices_counted = retired.is_some();
             response.retired_devices = retired.unwrap_or_default();
@@ -58,7 +64,9 @@ impl Api {
                 response.last_arrival = history.last_arrival.map(time_message);
                 response.stalled = history.is_stalled;
             }
-            response.blocker = self.migrator.blocker(&fresh.snapshot, migration).await.map(risk_message);
+            let verdict = self.migrator.verdict(&fresh.snapshot, migration).await;
+            response.blocker = verdict.blocker.map(risk_message);
+            response.awaits_consent = verdict.awaits_consent;
             self.migrator.findings(&fresh.snapshot, migration).await
         };
         if let Some(sweep) = self.reconciler.latest_sweep() {
@@ -66,8 +74,6 @@ impl Api {
             response.sweep_hubs_changed = sweep.hubs_changed;
         }
         let sweep_results = leader.term.sweep_results.lock();
-
-        response.header = Some(self.header(&fresh));
         response.last_sweep = sweep_results.ended_ms.map(timestamp);
         response.suggested_changes = sweep_results.suggested_changes;
         response.findings = findings.into_iter().map(risk_message).collect();
@@ -123,6 +129,21 @@ fn rival(snapshot: &Snapshot, device: &DeviceId, mapping: &Mapping, entry: &Drif
 }
 
 impl Api {
+    async fn verdicts(&self, snapshot: &Snapshot) -> Vec<v1::MigrationVerdict> {
+        let mut verdicts = Vec::new();
+        for migration in snapshot.migrations().open() {
+            let no = migration.head.no;
+            let blocker = self.migrator.verdict(snapshot, migration).await.blocker.map(risk_message);
+            // A migration that waits for a command, such as its next release, shows that instead.
+            let stalled = self.migrator.arrivals(no).is_some_and(|history| history.is_stalled)
+                && awaited_command(&migration_message(snapshot.topology(), migration)).is_none();
+            if blocker.is_some() || stalled {
+                verdicts.push(v1::MigrationVerdict { migration: migration_name(no), blocker, stalled });
+            }
+        }
+        verdicts
+    }
+
     async fn device_facts(&self, snapshot: &Snapshot, device: &DeviceId) -> Result<Facts, ApiError> {
         let leader = self.leader()?;
         let mapping =
@@ -191,7 +212,8 @@ impl Api {
             return None;
         }
         // In a large move, the leader finds a blocked group long before it has checked each member.
-        let blocker = self.migrator.blocker(snapshot, snapshot.migrations().get(member.migration)?).await?;
+        let blocker =
+            self.migrator.group_blocker(snapshot, snapshot.migrations().get(member.migration)?).await?;
         match &blocker.commands[..] {
             [command] => Some(format!("{}; run `{command}`", blocker.text)),
             _ => Some(format!("{}; see `berth migrate status {}`", blocker.text, member.migration)),

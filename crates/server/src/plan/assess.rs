@@ -42,8 +42,8 @@ pub(crate) struct Assessment {
     /// Findings of any severity.
     pub(crate) findings: Vec<v1::Risk>,
     pub(crate) target_checks: Vec<v1::Check>,
-    pub(crate) enrollments: Option<v1::PlannedEnrollments>,
-    pub(crate) origins_down: Vec<String>,
+    /// Its risks have moved to `findings`.
+    pub(crate) survey: peer::MoveSurveyed,
     /// Time until the last device that Berth can redirect has registered, if anything limits it.
     pub(crate) duration_ms: Option<u64>,
 }
@@ -64,9 +64,9 @@ impl Api {
 
     /// `advice` has the findings from the directory.
     pub(crate) fn assess(&self, inspection: Inspection, switch: Switch, advice: Vec<Risk>) -> Assessment {
-        let Inspection { survey, target_checks, is_origin_lost } = inspection;
+        let Inspection { mut survey, target_checks, is_origin_lost } = inspection;
         let mut findings = Vec::from_iter(advice.into_iter().map(risk_message));
-        findings.extend(survey.risks);
+        findings.append(&mut survey.risks);
         let stuck = findings
             .iter()
             .filter(|risk| risk.commands.is_empty() && STUCK.iter().any(|kind| risk.is(*kind)));
@@ -87,13 +87,7 @@ impl Api {
         }
         risks.extend(target_checks.iter().filter_map(|check| self.target_risk(check)));
         findings.extend(risks.into_iter().map(risk_message));
-        Assessment {
-            findings,
-            target_checks,
-            enrollments: survey.enrollments,
-            origins_down: survey.origins_down,
-            duration_ms,
-        }
+        Assessment { findings, target_checks, survey, duration_ms }
     }
 
     /// Asks the leader to learn missing registration IDs. The plan proceeds if that fails.

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use berth_core::balance::{self, BalancePlan, BalanceSpec, Cohort, Fleet, Goal};
 use berth_core::plan::{CostChange, PLAN_ENROLLMENTS_MAX, PLAN_PAIRS_MAX};
-use berth_core::risk::Switch;
+use berth_core::risk::{RiskKinds, Switch};
 use berth_core::{HubName, LabelSetNo, Labels, Mapping, StampName};
 use berth_edge::scan_pool;
 use berth_migrate::name_groups;
@@ -21,6 +21,7 @@ use berth_proto::{internal as peer, v1};
 use berth_reconcile::has_dps;
 use berth_store::machine::Snapshot;
 
+use super::consent::Consent;
 use crate::rpc::walk::count_devices;
 use crate::rpc::{Api, names};
 
@@ -36,6 +37,8 @@ impl Api {
     ) -> Result<v1::PlanBalanceResponse, ApiError> {
         let consistency = Consistency::from_message(request.consistency.as_ref())?;
         let message = request.spec.unwrap_or_default();
+        let accepted =
+            RiskKinds::parse(&message.accept).map_err(|problem| ApiError::invalid("spec.accept", problem))?;
         let (fresh, spec) =
             self.directory.find(consistency, |snapshot| parse_spec(snapshot, &message)).await?;
         let mut planned = self.run_planner(&fresh.snapshot, spec.clone()).await?;
@@ -52,7 +55,10 @@ impl Api {
             switch.devices = plan.moves.iter().map(|planned| planned.devices).sum();
             switch.duration_ms = planned.duration_ms;
         }
-        let assessment = self.assess(inspection, switch, Vec::new());
+        let mut assessment = self.assess(inspection, switch, Vec::new());
+        let consent =
+            Consent { unaccepted: self.unaccepted_if_created(accepted), is_cut_over: switch.is_first };
+        consent.apply(&mut assessment.findings, &assessment.survey);
         plan.target_checks = assessment.target_checks;
         (plan.risks, _) = split_risks(assessment.findings);
         Ok(v1::PlanBalanceResponse { header, plan: Some(plan) })

@@ -5,7 +5,8 @@ use std::collections::BTreeSet;
 use std::fmt::Write;
 
 use berth_consensus::directory::data_loss;
-use berth_core::migration::{MigrationSpec, Population};
+use berth_core::migration::{MigrationSpec, Nudge, Population};
+use berth_core::risk::RiskKinds;
 use berth_core::{Hub, StampNo, View};
 use berth_proto::PlanToken;
 use berth_proto::disk::REASON_BYTES_MAX;
@@ -51,10 +52,12 @@ impl ViewQuery for BasisQuery<'_> {
 
     fn run(self, view: &impl View) -> Self::Output {
         let (spec, topology) = (self.0, view.topology());
-        // The display name does not affect the plan.
-        let mut text = format!("{:?}", MigrationSpec { name: String::new(), ..spec.clone() });
-        // Tokens of releases without this option stay valid.
-        text = text.replace(", is_source_lost: false", "");
+        // An operator chooses the name, the consent and a disconnect after reading the plan.
+        let mut planned = MigrationSpec { name: String::new(), accepted: RiskKinds::NONE, ..spec.clone() };
+        planned.ramp.nudge.take_if(|nudge| matches!(nudge, Nudge::Disconnect(_)));
+        // During a rolling upgrade, a node without these options may have made the token.
+        let mut text =
+            format!("{planned:?}").replace(", is_source_lost: false", "").replace(", accepted: {}", "");
         let is_source = |hub: &Hub| match &spec.population {
             Population::Selected(selector) => {
                 let stamp = topology.stamp(hub.stamp).map(|stamp| &stamp.name);

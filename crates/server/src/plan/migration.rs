@@ -6,6 +6,7 @@ use berth_consensus::directory::data_loss;
 use berth_core::limits::QuotaConfig;
 use berth_core::migration::{MigrationSpec, Nudge, Population};
 use berth_core::plan::{PLAN_ENROLLMENTS_MAX, PLAN_LISTED_MAX, Plan, Planner};
+use berth_core::risk::RiskKinds;
 use berth_core::{DeviceId, Mapping, MigrationNo, Rejection, View};
 use berth_edge::listener::Allowance;
 use berth_edge::scan_pool;
@@ -53,7 +54,11 @@ impl Api {
             return Err(ApiError::invalid("start.enrollments_max", problem).into());
         }
         if !start.migration.is_empty() {
-            return Ok(self.plan_remaining(&start.migration, consistency, start.enrollments_max).await?);
+            let accepts = RiskKinds::parse(&start.accept)
+                .map_err(|problem| ApiError::invalid("start.accept", problem))?;
+            return Ok(self
+                .plan_remaining(&start.migration, accepts, consistency, start.enrollments_max)
+                .await?);
         }
         let requested = migration_spec_from("", start.spec)?;
         let mut spec = requested.clone();
@@ -110,6 +115,7 @@ impl Api {
     async fn plan_remaining(
         &self,
         name: &str,
+        accepts: RiskKinds,
         consistency: Consistency,
         sample_size: u32,
     ) -> Result<v1::PlanMigrationResponse, ApiError> {
@@ -119,6 +125,7 @@ impl Api {
             let migration = snapshot.migrations().get(no).ok_or_else(|| unknown_migration(no))?;
             let mut spec = MigrationSpec::clone(&migration.spec);
             spec.ramp.nudge = migration.nudge().cloned();
+            spec.accepted |= accepts;
             let planner =
                 snapshot.view(StartRemainingPlan(&spec, quotas)).map_err(|damage| data_loss(&damage))?;
             Ok((planner, migration.head.chunks, spec))

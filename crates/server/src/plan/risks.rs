@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use berth_core::migration::{Conflict, MigrationSpec, Mode, Population};
 use berth_core::plan::Plan;
-use berth_core::risk::{Affected, Risk, RiskKind, Severity, open_migrations};
+use berth_core::risk::{Affected, Risk, RiskKind, RiskKinds, Severity, open_migrations};
 use berth_core::{DeviceId, MigrationNo, PlaceState, Topology};
 use berth_proto::convert::{
     CONFLICT_RISKS, duration_message, pair_message, plan_message, risk_message, split_risks,
@@ -13,6 +13,7 @@ use berth_proto::convert::{
 use berth_proto::{internal as peer, v1};
 use berth_store::machine::Snapshot;
 
+use super::consent::Consent;
 use super::traffic::TIME_LIMIT;
 use crate::rpc::Api;
 
@@ -37,6 +38,11 @@ impl Api {
         if migration.is_none() {
             risks.extend(open_migrations(topology, snapshot.migrations(), spec));
         }
+        let unaccepted = match migration.and_then(|no| snapshot.migrations().get(no)) {
+            Some(migration) => migration.unaccepted().unwrap_or_default() - spec.accepted,
+            None if spec.is_evacuation() => RiskKinds::NONE,
+            None => self.unaccepted_if_created(spec.accepted),
+        };
         // The snapshot must not stay pinned while Azure responds.
         drop(snapshot);
         let (inspection, endpoints) =
@@ -64,7 +70,9 @@ impl Api {
         }
         let mut findings = assessment.findings;
         add_sampled_conflicts(&mut message, plan, &findings);
-        add_directory_risks(&mut findings, plan, &assessment.enrollments.clone().unwrap_or_default());
+        add_directory_risks(&mut findings, plan, &assessment.survey.enrollments.clone().unwrap_or_default());
+        Consent { unaccepted, is_cut_over: spec.mode == Mode::CutOver }
+            .apply(&mut findings, &assessment.survey);
         let mut noted: &[RiskKind] = &[];
         if switch.devices > 0 {
             noted = &UNREACHABLE_NOTES;
@@ -73,13 +81,13 @@ impl Api {
                 devices: switch.devices,
                 takes: assessment.duration_ms.map(|ms| duration_message(Duration::from_millis(ms))),
                 notes: notes.map(|risk| risk.text.clone()).collect(),
-                hubs_down: assessment.origins_down,
+                hubs_down: assessment.survey.origins_down,
             });
         }
         let others = findings.iter().filter(|risk| !noted.iter().any(|kind| risk.is(*kind)));
         message.warnings = others.map(|risk| risk.text.clone()).collect();
         (message.risks, message.advice) = split_risks(findings);
-        message.enrollments = assessment.enrollments;
+        message.enrollments = assessment.survey.enrollments;
         message.target_checks = assessment.target_checks;
         message
     }
@@ -229,9 +237,10 @@ fn add_directory_risks(findings: &mut Vec<v1::Risk>, plan: &Plan, sample: &v1::P
         let has_found_more =
             |risk: &v1::Risk| risk.devices >= group.devices && !risk.examples.iter().all(is_listed);
         if is_needed && !findings.iter().any(|risk| risk.is(kind) && has_found_more(risk)) {
-            findings.retain(|risk| !risk.is(kind));
+            // A label is an estimate, but the sample may have confirmed the loss.
+            let is_loss = findings.extract_if(.., |risk| risk.is(kind)).any(|risk| !risk.accept.is_empty());
             let examples = group.samples.iter().map(|sample| sample.device.clone()).collect();
-            let affected = Affected { devices: group.devices, examples, ..Affected::default() };
+            let affected = Affected { devices: group.devices, examples, is_loss, ..Affected::default() };
             findings.push(risk_message(affected.into_risk(kind)));
         }
     }

@@ -7,6 +7,7 @@ use berth_consensus::directory::data_loss;
 use berth_core::MigrationNo;
 use berth_core::migration::{Rollback, device_digest};
 use berth_core::plan::{EnrollmentSample, RollbackEstimate, SampleDevice};
+use berth_core::risk::RiskKinds;
 use berth_edge::scan_pool;
 use berth_migrate::chunk_members;
 use berth_proto::convert::{duration_message, pair_message, split_risks};
@@ -15,6 +16,7 @@ use berth_proto::{internal as peer, v1};
 use berth_store::machine::{RowDamage, Snapshot};
 use tokio::time::Instant;
 
+use super::consent::Consent;
 use crate::rpc::Api;
 use crate::rpc::migration::unknown_migration;
 
@@ -26,11 +28,17 @@ impl Api {
         &self,
         no: MigrationNo,
         rollback: &Rollback,
+        accepts: RiskKinds,
     ) -> Result<v1::PlanRollbackResponse, ApiError> {
         let fresh = self.directory.barrier().await?;
         let migration = fresh.snapshot.migrations().get(no).ok_or_else(|| unknown_migration(no))?;
         let topology = Arc::clone(&fresh.snapshot.meta().topology);
         let mut estimate = RollbackEstimate::new(&topology, migration, rollback);
+        let mut unaccepted =
+            migration.head.accepted.map_or(RiskKinds::NONE, |kinds| RiskKinds::ALL - kinds - accepts);
+        if rollback.at_once {
+            unaccepted = unaccepted - RiskKinds::DELAYS;
+        }
         let tally = migration.tally();
         let chunks = migration.head.chunks;
         let mut response =
@@ -48,7 +56,8 @@ impl Api {
         };
         let inspection = self.inspect(request).await;
         estimate.estimate(&topology, &self.reconciler.quotas.0, inspection.mix());
-        let assessment = self.assess(inspection, estimate.switch, estimate.advice);
+        let mut assessment = self.assess(inspection, estimate.switch, estimate.advice);
+        Consent { unaccepted, is_cut_over: false }.apply(&mut assessment.findings, &assessment.survey);
         response.devices = tally.not_returned();
         response.unreachable = estimate.switch.devices;
         response.takes = assessment.duration_ms.map(|ms| duration_message(Duration::from_millis(ms)));

@@ -52,7 +52,7 @@ impl Api {
             None => self.current_hub(&request.device_id).await?,
         };
         if operation.is_guarded() {
-            self.hold_write(&request.device_id, &found).await?;
+            self.hold_write(&request.device_id, &found, operation.kind()).await?;
         }
         let next = operation.call(found);
         Ok(operation.into_response(next))
@@ -82,7 +82,7 @@ impl Api {
         if let Next::Call(found) = &next
             && operation.is_guarded()
         {
-            self.hold_write(device, found).await?;
+            self.hold_write(device, found, operation.kind()).await?;
         }
         let mut response = operation.into_response(next);
         match &response.next {

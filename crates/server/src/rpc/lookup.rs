@@ -186,7 +186,7 @@ impl Api {
                 let found = lookup_result(&fresh.snapshot, &key, &entry.name, mapping);
                 call_log::note_hub(&found.hub);
                 if matches!(kind, OperationKind::Message | OperationKind::Write) {
-                    self.hold_write(&entry.name, &found).await?;
+                    self.hold_write(&entry.name, &found, kind).await?;
                 }
                 UnaryResult::Found(found)
             }

@@ -1,5 +1,6 @@
 //! `MigrationService`: operator commands for migrations. The automatic steps are in `berth_migrate`.
 
+mod consent;
 mod members;
 mod moves;
 mod stage;
@@ -34,12 +35,14 @@ const PAGE_SIZE_DEFAULT: u32 = 50;
 const PAGE_SIZE_MAX: u32 = 100;
 
 /// Implements a handler that proposes one migration step. `$to_action` builds the action from the request.
+/// `$accept` names the request's field with the risks to accept, if it has one.
 macro_rules! step_handler {
-    ($self:ident, $request:ident -> $response:ident: $to_action:expr) => {{
+    ($self:ident, $request:ident -> $response:ident $(, $accept:ident)?: $to_action:expr) => {{
         let actor = request_actor(&$request);
         let request = $request.into_inner();
         let write = WriteContext::parse(actor, &request.request_id, &request.reason, request.validate_only)?;
         let action = $to_action(&request);
+        $(let action = $self.with_consent(&write, &request.name, action, &request.$accept).await?;)?
         let (header, migration) =
             $self.propose_step(&write, &request.name, request.expected_revision, action).await?;
         Ok(Response::new(v1::$response { header: Some(header), migration }))
@@ -208,7 +211,7 @@ impl Api {
         &self,
         request: Request<v1::StartMigrationRequest>,
     ) -> Result<Response<v1::StartMigrationResponse>, Status> {
-        step_handler!(self, request -> StartMigrationResponse: |request: &v1::StartMigrationRequest| {
+        step_handler!(self, request -> StartMigrationResponse, accept: |request: &v1::StartMigrationRequest| {
             MigrationAction::Start { accepts_no_lever: request.accept_no_lever }
         })
     }
@@ -217,7 +220,7 @@ impl Api {
         &self,
         request: Request<v1::ReleaseWaveRequest>,
     ) -> Result<Response<v1::ReleaseWaveResponse>, Status> {
-        step_handler!(self, request -> ReleaseWaveResponse: |request: &v1::ReleaseWaveRequest| {
+        step_handler!(self, request -> ReleaseWaveResponse, accept: |request: &v1::ReleaseWaveRequest| {
             // An out-of-range number is rejected as an unknown wave.
             MigrationAction::Release(WaveNo(u16::try_from(request.wave).unwrap_or(u16::MAX)))
         })
@@ -234,7 +237,7 @@ impl Api {
         &self,
         request: Request<v1::ResumeMigrationRequest>,
     ) -> Result<Response<v1::ResumeMigrationResponse>, Status> {
-        step_handler!(self, request -> ResumeMigrationResponse: |_: &_| MigrationAction::Resume)
+        step_handler!(self, request -> ResumeMigrationResponse, accept: |_: &_| MigrationAction::Resume)
     }
 
     pub(super) async fn cancel_migration(
@@ -248,7 +251,7 @@ impl Api {
         &self,
         request: Request<v1::RollBackMigrationRequest>,
     ) -> Result<Response<v1::RollBackMigrationResponse>, Status> {
-        step_handler!(self, request -> RollBackMigrationResponse: |request: &v1::RollBackMigrationRequest| {
+        step_handler!(self, request -> RollBackMigrationResponse, accept: |request: &v1::RollBackMigrationRequest| {
             MigrationAction::RollBack { at_once: request.at_once }
         })
     }
@@ -335,7 +338,7 @@ impl Api {
         write: &WriteContext,
         spec: MigrationSpec,
     ) -> Result<(v1::ResponseHeader, Option<v1::Migration>), ApiError> {
-        self.write_migration(write, Command::CreateMigration(Box::new(spec))).await
+        self.write_migration(write, self.creation(spec)?).await
     }
 
     async fn write_migration(

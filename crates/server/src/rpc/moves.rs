@@ -41,7 +41,7 @@ pub(super) fn arrival_delay(
 /// Deduplicates the moves in a batch response.
 #[derive(Default)]
 pub(super) struct BatchMoves {
-    numbers: BTreeMap<(MigrationNo, HubNo, HubNo, MemberPhase), u32>,
+    numbers: BTreeMap<(MigrationNo, HubNo, HubNo, MemberPhase, bool), u32>,
 }
 
 impl BatchMoves {
@@ -63,7 +63,8 @@ impl BatchMoves {
     fn move_number(&mut self, moves: &mut Vec<Move>, snapshot: &Snapshot, mapping: &Mapping) -> Option<u32> {
         let member = mapping.member?;
         let mode = snapshot.migrations().get(member.migration)?.spec.mode;
-        let key = (member.migration, member.source, member.target, member.phase(mode, mapping.hub?));
+        let phase = member.phase(mode, mapping.hub?);
+        let key = (member.migration, member.source, member.target, phase, member.is_instructed);
         if let Some(number) = self.numbers.get(&key) {
             return Some(*number);
         }

@@ -3,7 +3,6 @@
 use std::sync::Arc;
 
 use berth_core::doubt::Doubt;
-use berth_core::levels;
 use berth_core::migration::{Chunk, MemberOutcome, Migrations};
 use berth_core::{
     ChunkNo, DeviceId, DeviceIdRef, HubNo, LabelSetNo, Labels, Mapping, MigrationNo, RegistrationId,
@@ -228,9 +227,9 @@ impl Snapshot {
         Some(self.migrations().counting_as_unreachable(self.topology(), mapping, outcome)?.head.no)
     }
 
-    /// Returns false until every node can apply a mark.
-    pub fn has_marks(&self) -> bool {
-        self.cluster().is_some_and(|cluster| cluster.feature_level >= levels::MARKS)
+    /// Returns false until every node can apply the rules of `level`.
+    pub fn has_level(&self, level: u32) -> bool {
+        self.cluster().is_some_and(|cluster| cluster.feature_level >= level)
     }
 
     fn outcome_of(&self, migration: MigrationNo, device: &str) -> Option<MemberOutcome> {

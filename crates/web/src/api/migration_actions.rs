@@ -3,6 +3,7 @@
 use berth_json::migration::{MigrationChange, RollbackPlan, Staging};
 use berth_json::names::Name;
 use berth_ops::action::{Action, Context, Outcome};
+use berth_ops::read;
 use berth_ops::review::Review;
 use berth_proto::method::STAGE_MIGRATION;
 use berth_proto::v1;
@@ -20,10 +21,11 @@ use crate::staging;
 
 pub(super) fn routes() -> Vec<Route> {
     let seal = |Empty {}| Action::Seal;
-    let start = |StartBody { accept_no_lever }| Action::Start { accept_no_lever };
-    let release = |ReleaseBody { wave }| Action::Release { wave };
-    let (pause, resume, cancel) =
-        (|Empty {}| Action::Pause, |Empty {}| Action::Resume, |Empty {}| Action::Cancel);
+    let start = |StartBody { accept_no_lever, accept }| Action::Start { accept_no_lever, accept };
+    let release = |ReleaseBody { wave, accept }| Action::Release { wave, accept };
+    let pause = |Empty {}| Action::Pause;
+    let resume = |ResumeBody { accept }| Action::Resume { accept };
+    let cancel = |Empty {}| Action::Cancel;
     let complete = |CompleteBody { stragglers }| Action::Complete { stragglers_max: stragglers };
     let forget = |Empty {}| Action::Forget;
     vec![
@@ -60,7 +62,7 @@ pub(super) fn routes() -> Vec<Route> {
         action(
             post("/v1/migrations/{number}/resume", path::<v1::ResumeMigrationRequest>()),
             "resumeMigration",
-            "Resume a migration",
+            "Resume a migration, or release the members that wait for consent",
             resume,
         ),
         action(
@@ -111,11 +113,23 @@ inputs! {
     struct StartBody {
         /// Starts even if Berth cannot control the DPS assignment of some members.
         accept_no_lever: bool,
+        /// Further kinds of risk that the move may take.
+        accept: Vec<String>,
     }
 
     struct ReleaseBody {
         /// Fails unless this is the next wave, numbered from 0. Set it if the request may be retried.
         wave: Option<u32>,
+        /// Further kinds of risk that the move may take.
+        #[serde(default)]
+        accept: Vec<String>,
+    }
+
+    #[derive(Default)]
+    #[serde(default)]
+    struct ResumeBody {
+        /// Further kinds of risk that the move may take. With this field, the migration need not be paused.
+        accept: Vec<String>,
     }
 
     #[derive(Default)]
@@ -162,8 +176,17 @@ async fn run(call: Call, write: Write, action: Action) -> Result<Versioned<Migra
             plan = planned.ok();
             Some(review)
         }
-        Action::Start { .. } | Action::Seal => {
-            Some(Review::of_staged(&ListPlanner::without_list(&call.rpc), &context.name).await)
+        Action::Start { accept, .. } => {
+            let review =
+                Review::of_staged(&ListPlanner::without_list(&call.rpc), &context.name, accept).await;
+            // In any other phase, the start is a retry, or fails for a plainer reason.
+            if read::migration(&call.rpc, &context.name).await?.phase() == v1::MigrationPhase::Staged {
+                review.refuse(review.before_start())?;
+            }
+            Some(review)
+        }
+        Action::Seal => {
+            Some(Review::of_staged(&ListPlanner::without_list(&call.rpc), &context.name, &[]).await)
         }
         _ => None,
     };
@@ -179,7 +202,7 @@ async fn stage(call: Call, write: Write, body: StageBody) -> Result<Versioned<Mi
     // The creation of a listed migration did not know its devices.
     let mut review = None;
     if staging.is_some() && seal && !context.dry_run {
-        review = Some(Review::of_staged(&ListPlanner::without_list(&call.rpc), &context.name).await);
+        review = Some(Review::of_staged(&ListPlanner::without_list(&call.rpc), &context.name, &[]).await);
     }
     Ok(reply(&context, &outcome, staging, None, review))
 }

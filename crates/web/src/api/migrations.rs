@@ -4,10 +4,11 @@ use std::num::NonZeroU32;
 
 use berth_json::format::each;
 use berth_json::migration::{
-    ListedMigration, Member, Migration, MigrationChange, MigrationStatus, Place, selector,
+    ListedMigration, Member, Migration, MigrationChange, MigrationStatus, Place, may_be_blocked, selector,
 };
 use berth_json::names::Name;
 use berth_json::plan::{ENROLLMENTS_MAX, Plan, Unreachable};
+use berth_ops::read;
 use berth_ops::review::{Planner, Review};
 use berth_ops::spec::{Invalid, SpecInput, TrafficInput};
 use berth_ops::start::{Disconnect, NewMove, Request};
@@ -20,7 +21,7 @@ use super::call::{Call, Consistency, Empty, Read, Write, inputs};
 use super::reply::{Json, Lines, Page, Versioned};
 use super::{Route, get, post};
 use crate::problem::Problem;
-use crate::queries::{self, ListPlanner};
+use crate::queries::{self, LEADER_TIMEOUT_MS, ListPlanner};
 use crate::rpc::path;
 
 pub(super) fn routes() -> Vec<Route> {
@@ -123,6 +124,9 @@ inputs! {
         /// Lets devices register at the target while the source is down. They get their enrollment's initial twin.
         #[serde(default)]
         source_lost: bool,
+        /// Kinds of risk that a rollback may take. The evacuation itself needs no consent.
+        #[serde(default)]
+        accept: Vec<String>,
     }
 }
 
@@ -149,7 +153,14 @@ async fn list(call: Call, query: ListQuery, _: Empty) -> Result<Page<Vec<ListedM
     let phase = phase.map_or(0, Name::number);
     let page =
         call.rpc.call(v1::ListMigrationsRequest { page_size, page_token, phase, open, consistency }).await?;
-    Ok(Page(each(&page.migrations, ListedMigration::new), page.next_page_token))
+    let mut observed = v1::GetObservationsResponse::default();
+    if page.migrations.iter().any(may_be_blocked) {
+        observed = read::verdicts(&call.rpc.with_timeout(LEADER_TIMEOUT_MS)).await.unwrap_or_default();
+    }
+    Ok(Page(
+        each(&page.migrations, |migration| ListedMigration::new(migration, &observed)),
+        page.next_page_token,
+    ))
 }
 
 async fn read(call: Call, read: Read, _: Empty) -> Result<Versioned<MigrationStatus>, Problem> {
@@ -194,7 +205,10 @@ fn invalid_spec(Invalid { field, problem }: Invalid) -> Problem {
 
 async fn plan(call: Call, read: Read, mut body: PlanBody) -> Result<Json<Plan>, Problem> {
     call.rpc.expand_spec(&mut body.spec).await?;
-    let spec = body.spec.into_message().map_err(invalid_spec)?;
+    let mut spec = body.spec.into_message().map_err(invalid_spec)?;
+    if let Some(seconds) = body.disconnect_seconds {
+        Disconnect(seconds).add_to(&mut spec.ramp);
+    }
     let ids = body.device_ids.unwrap_or_default();
     let is_listed = selector(&spec).is_none();
     if !is_listed && !ids.is_empty() {
@@ -207,8 +221,7 @@ async fn plan(call: Call, read: Read, mut body: PlanBody) -> Result<Json<Plan>, 
         ..Default::default()
     };
     let planner = ListPlanner { rpc: &call.rpc, ids: is_listed.then_some(&ids) };
-    let response =
-        planner.plan(start, body.disconnect_seconds.map(Disconnect).and_then(Disconnect::message)).await?;
+    let response = planner.plan(start).await?;
     planner.describe(&response).await.map(Json)
 }
 
@@ -246,6 +259,8 @@ async fn evacuate(call: Call, write: Write, mut body: EvacuateBody) -> Result<Js
         nudge_method: body.nudge.unwrap_or_default(),
         nudge_property: body.nudge_property.unwrap_or_default(),
         source_lost: body.source_lost,
+        accept: body.accept,
+        ..Default::default()
     };
     let new = NewMove {
         request: Request::Evacuate(Box::new(request)),
@@ -258,6 +273,7 @@ async fn evacuate(call: Call, write: Write, mut body: EvacuateBody) -> Result<Js
 /// `name` stands for the migration in a dry run.
 async fn start(call: &Call, new: &NewMove, name: &str, dry_run: bool) -> Result<Creation, Problem> {
     let review = Review::of_plan(&new.plan(&ListPlanner::without_list(&call.rpc)).await);
+    review.refuse(review.losses())?;
     let outcome = Box::pin(new.create(&call.rpc, dry_run)).await?;
     let change = MigrationChange::new(
         name,

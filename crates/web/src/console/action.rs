@@ -43,6 +43,9 @@ pub(super) struct Query {
     pub(super) disconnect: Option<NonZeroU32>,
     source_lost: bool,
     pub(super) accept_no_lever: bool,
+    /// The kinds of risk to accept, separated by commas.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub(super) accept: String,
     pub(super) now: bool,
     pub(super) follow: bool,
     pub(super) stragglers: Option<u64>,

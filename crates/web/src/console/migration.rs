@@ -5,7 +5,7 @@ use berth_json::next_steps::{awaited_command, pending_members};
 use berth_json::progress::{Progress, Returns, caveats, describe_retired};
 use berth_json::risk::{Risk, texts};
 use berth_json::standstill::Standstill;
-use berth_json::waiting::{blocker, main_reasons};
+use berth_json::waiting::main_reasons;
 use berth_json::{format, names, parse};
 use berth_proto::v1;
 use maud::{Markup, html};
@@ -68,14 +68,16 @@ pub(super) async fn show(visit: &Visit) -> Result<View, Problem> {
     let migration = read(visit).await?;
     let (progress, id) = (Progress::of(&migration), number(&migration.name));
     let outcomes = migration.outcomes.unwrap_or_default();
-    let (observed, waiting) = queries::observe_migration(&visit.rpc, &migration).await;
-    let blocker = blocker(&observed, &waiting);
+    let observed = queries::observations(&visit.rpc, &migration).await;
+    let waiting = queries::waiting(&visit.rpc, &migration, None).await;
+    let blocker = observed.blocker.as_ref().map(Risk::new);
     let findings = Vec::from_iter(observed.findings.iter().map(Risk::new));
-    let standstill = Standstill::of(&migration, &observed, blocker.is_some());
+    let standstill = Standstill::of(&migration, &observed);
     let returns = Returns::of(&migration);
     let pending = pending_members(&migration);
     let details = html! { (phase_badge(&migration)) (route(&migration)) };
-    let actions = html! { @if visit.can_operate() { (migration_action::buttons(&migration)) } };
+    let actions =
+        html! { @if visit.can_operate() { (migration_action::buttons(&migration, blocker.as_ref())) } };
     let member_list =
         |tab: &str, label: &str| html! { a href=(link("members", &[("id", id), ("show", tab)])) { (label) } };
     let with_buttons = |texts: Vec<String>| {

@@ -5,8 +5,9 @@ use std::num::NonZeroU32;
 use berth_json::format::text;
 use berth_json::migration::{is_cut_over, is_listed, number, wave_members};
 use berth_json::next_steps::{can_follow, pending_members, should_follow, uncordon_command};
+use berth_json::risk::{Risk, RiskKinds};
 use berth_ops::action::{Action, Context, NudgeInput, RollbackInput, next_wave};
-use berth_ops::review::Review;
+use berth_ops::review::{Review, Unaccepted};
 use berth_proto::method::STAGE_MIGRATION;
 use berth_proto::v1;
 use http::StatusCode;
@@ -20,7 +21,7 @@ use super::{Visit, migration};
 use crate::problem::Problem;
 use crate::queries::ListPlanner;
 use crate::rpc::path;
-use crate::staging;
+use crate::{input, staging};
 
 /// Each verb's name in a link, its label, its button's class and its call. The nudge has no verb of its own.
 const VERBS: [(Verb, &str, &str, &str, &str); 11] = [
@@ -36,6 +37,9 @@ const VERBS: [(Verb, &str, &str, &str, &str); 11] = [
     (Verb::RollBack, "rollback", "Roll back", "danger", path::<v1::RollBackMigrationRequest>()),
     (Verb::Forget, "forget", "Delete", "danger", path::<v1::ForgetMigrationRequest>()),
 ];
+
+/// The label of a resume that accepts risks.
+const ACCEPT: &str = "Accept the risks";
 
 pub(super) fn call_of(action: &str) -> Option<&'static str> {
     VERBS.into_iter().find(|(_, name, ..)| *name == action).map(|(.., call)| call)
@@ -65,6 +69,9 @@ pub(super) fn name_buttons(visit: &Visit, migration: &v1::Migration, message: &s
             return None;
         };
         let (verb, _, label, ..) = VERBS.into_iter().find(|(_, known, ..)| *known == name)?;
+        if flags.contains(&"--accept") {
+            return (visit.can_operate() && no == number(&migration.name)).then(|| format!("“{ACCEPT}”"));
+        }
         let option = if flags.contains(&"--disconnect") { " with a disconnect" } else { "" };
         (visit.can_operate() && no == number(&migration.name) && has_button(migration, verb))
             .then(|| format!("“{label}”{option}"))
@@ -78,9 +85,13 @@ pub(super) fn name_buttons(visit: &Visit, migration: &v1::Migration, message: &s
     named
 }
 
-pub(super) fn buttons(migration: &v1::Migration) -> Markup {
+pub(super) fn buttons(migration: &v1::Migration, blocker: Option<&Risk>) -> Markup {
     let seen = last_change(migration).to_string();
-    html! { @for (verb, name, label, class, _) in VERBS.into_iter().filter(|(verb, ..)| has_button(migration, *verb)) {
+    let unaccepted = blocker.map(|blocker| blocker.accept.join(",")).unwrap_or_default();
+    let accept =
+        [("do", "resume"), ("id", number(&migration.name)), ("seen", &seen), ("accept", &unaccepted)];
+    html! { @if !unaccepted.is_empty() { (widgets::action(ACCEPT, "danger", &accept)) }
+    @for (verb, name, label, class, _) in VERBS.into_iter().filter(|(verb, ..)| has_button(migration, *verb)) {
         @let query = [("do", name), ("id", number(&migration.name)), ("seen", &seen), ("follow", "true")];
         @let follows = verb == Verb::RollBack && (should_follow(migration) || can_follow(migration));
         (widgets::action(label, class, &query[..3 + usize::from(follows)]))
@@ -103,17 +114,31 @@ pub(super) async fn propose(
         (query.nudge, query.nudge_property) = (ramp.nudge_method, ramp.nudge_property);
         query.disconnect = NonZeroU32::new(migration.disconnect_seconds);
     }
-    let (action, mut effect, options) = describe(verb, &migration, query);
+    let accepted = RiskKinds::parse(input::words(&query.accept))
+        .map_err(|problem| Problem::invalid("accept", problem))?;
+    let (label, class) =
+        if verb == Verb::Resume && !accepted.is_empty() { (ACCEPT, "danger") } else { (label, class) };
+    let (action, mut effect, mut options) = describe(verb, &migration, query, accepted);
+    let reviewed = match &action {
+        Some(action) => review(visit, action, &migration, change.dry_run).await,
+        None => Reviewed::default(),
+    };
+    if verb != Verb::Resume && !(accepted | reviewed.offered).is_empty() {
+        let consent = accept_option(accepted, reviewed.offered);
+        options = Some(
+            html! { (options.unwrap_or_default()) (consent) @if reviewed.refusal.is_some() { (reviewed.risks) } },
+        );
+    }
     let back = migration_link(&migration.name);
     let run = async {
         let Change { request_id, reason, dry_run } = change;
         let context =
             Context { name: migration.name.clone(), request_id, reason, dry_run, expected_revision: 0 };
         check_unchanged(&migration, query.seen)?;
-        if dry_run && let Some(action) = &action {
-            let risks = review(visit, action, &migration.name).await;
-            effect = html! { (effect) (risks) };
+        if let Some(refusal) = reviewed.refusal {
+            return Err(widgets::refusal(&refusal));
         }
+        effect = html! { (effect) (reviewed.risks) };
         match action {
             Some(action) => action.run(&visit.rpc, context).await?,
             None => Box::pin(staging::stage(&visit.rpc, context.into_staging(), None)).await?.0,
@@ -134,24 +159,52 @@ fn is_first_view(visit: &Visit) -> Result<bool, Problem> {
     Ok(visit.form.is_none() && !has_nudge)
 }
 
-/// Shows the risks of an action that moves devices.
-async fn review(visit: &Visit, action: &Action, name: &str) -> Markup {
-    match action {
-        Action::RollBack(input) => {
-            let planned = input.plan(&visit.rpc, name).await;
-            html! {
+/// The risks of an action that moves devices.
+#[derive(Default)]
+struct Reviewed {
+    risks: Markup,
+    /// The kinds that the page offers to accept.
+    offered: RiskKinds,
+    refusal: Option<Unaccepted>,
+}
+
+async fn review(visit: &Visit, action: &Action, migration: &v1::Migration, dry_run: bool) -> Reviewed {
+    let planner = ListPlanner::without_list(&visit.rpc);
+    let (review, title, offered) = match action {
+        Action::RollBack(input) if dry_run => {
+            let planned = input.plan(&visit.rpc, &migration.name).await;
+            let review = Review::of_rollback(&planned);
+            let risks = html! {
                 @if let Ok(plan) = &planned {
                     p { "To return: " (counted(plan.devices, "device")) ". Unreachable at first: " (count(plan.unreachable)) "." }
                 }
-                (widgets::review("Before you roll back", &Review::of_rollback(&planned)))
-            }
+                (widgets::review("Before you roll back", &review))
+                @if !review.losses().is_empty() { p { "Members that would lose data wait until you accept their risks." } }
+            };
+            return Reviewed { risks, offered: review.losses(), refusal: None };
         }
-        Action::Start { .. } => {
-            let review = Review::of_staged(&ListPlanner::without_list(&visit.rpc), name).await;
-            widgets::review("Before you start", &review)
+        Action::Start { accept, .. } if migration.phase() == Phase::Staged => {
+            let review = Review::of_staged(&planner, &migration.name, accept).await;
+            let offered = review.before_start();
+            (review, "Before you start", offered)
         }
-        _ => html! {},
-    }
+        Action::Release { accept, .. } if is_cut_over(migration) && dry_run => {
+            let review = Review::of_staged(&planner, &migration.name, accept).await;
+            // The plan covers all waves, so only the node can refuse this one.
+            return Reviewed { offered: review.before_start() & RiskKinds::OUTAGES, ..Reviewed::default() };
+        }
+        _ => return Reviewed::default(),
+    };
+    Reviewed { risks: widgets::review(title, &review), offered, refusal: review.refuse(offered).err() }
+}
+
+/// The box carries the kinds that its label shows, so a risk that appears later needs a new tick.
+fn accept_option(accepted: RiskKinds, offered: RiskKinds) -> Markup {
+    let kinds = accepted | offered;
+    html! { label.check {
+        input type="checkbox" name="accept" value=(kinds) checked[offered.is_empty()];
+        span { "Accept " (kinds.names().join(", ")) }
+    } }
 }
 
 fn check_unchanged(migration: &v1::Migration, seen: u64) -> Result<(), Problem> {
@@ -170,6 +223,7 @@ fn describe(
     verb: Verb,
     migration: &v1::Migration,
     query: &Query,
+    accepted: RiskKinds,
 ) -> (Option<Action>, Markup, Option<Markup>) {
     let wave = next_wave(migration);
     let size = counted(migration.waves.get(wave as usize).map_or(0, |wave| wave_members(wave).0), "device");
@@ -181,6 +235,7 @@ fn describe(
             "Berth updates the enrollments of {size} in wave {wave}. Each mapping moves when its device registers at the target."
         ),
     };
+    let accept = accepted.names();
     let mut options = None;
     let nudge = NudgeInput {
         method: text(query.nudge.trim()),
@@ -216,15 +271,24 @@ fn describe(
             );
             let is_needed = migration.without_lever > 0;
             options = is_needed.then(|| widgets::checkbox("accept_no_lever", &label, query.accept_no_lever));
-            (Some(Action::Start { accept_no_lever: query.accept_no_lever }), release)
+            (Some(Action::Start { accept_no_lever: query.accept_no_lever, accept }), release)
         }
-        Verb::Release => (Some(Action::Release { wave: Some(wave) }), release),
+        Verb::Release => (Some(Action::Release { wave: Some(wave), accept }), release),
         Verb::Pause => (
             Some(Action::Pause),
             "Berth stops instructing members. Devices that were already instructed may still move."
                 .to_owned(),
         ),
-        Verb::Resume => (Some(Action::Resume), "The migration continues where it was paused.".to_owned()),
+        Verb::Resume if accepted.is_empty() => {
+            (Some(Action::Resume { accept }), "The migration continues where it was paused.".to_owned())
+        }
+        Verb::Resume => {
+            let effect = format!(
+                "The migration continues despite {}. That applies to all its members, and to a rollback.",
+                accept.join(", ")
+            );
+            (Some(Action::Resume { accept }), effect)
+        }
         Verb::Cancel => {
             (Some(Action::Cancel), "The migration ends and releases its reserved capacity.".to_owned())
         }
@@ -247,6 +311,7 @@ fn describe(
                     now: query.now,
                     follow: query.follow,
                     nudge: Some(nudge),
+                    accept,
                 })),
                 effect.to_owned(),
             )

@@ -2,12 +2,12 @@
 
 use berth_core::migration::too_few_connected;
 use berth_json::format::each;
-use berth_json::migration::{is_running, number, phase_start};
+use berth_json::migration::{may_be_blocked, number, phase_start};
 use berth_json::names;
 use berth_json::progress::{Progress, Returns};
 use berth_json::risk::Risk;
 use berth_json::standstill::is_stalled;
-use berth_json::waiting::{Reason, blocker};
+use berth_json::waiting::Reason;
 use berth_proto::convert::NEWEST_FIRST;
 use berth_proto::v1;
 use futures_util::future::join_all;
@@ -81,12 +81,12 @@ pub(super) struct Observed<'a> {
 
 pub(super) async fn observe<'a>(visit: &Visit, migrations: &'a [v1::Migration]) -> Vec<Observed<'a>> {
     let reads = migrations.iter().map(async |entry| {
-        let (observed, waiting) = if is_running(entry) && !visit.is_cut_off() {
-            queries::observe_migration(&visit.rpc, entry).await
+        let observed = if may_be_blocked(entry) && !visit.is_cut_off() {
+            queries::observations(&visit.rpc, entry).await
         } else {
             Default::default()
         };
-        Observed { entry, blocker: blocker(&observed, &waiting), observed }
+        Observed { entry, blocker: observed.blocker.as_ref().map(Risk::new), observed }
     });
     join_all(reads).await
 }

@@ -4,6 +4,7 @@ use berth_json::format::{nonzero, text};
 use berth_json::migration::Place;
 use berth_json::names::Name;
 use berth_json::plan::Plan;
+use berth_json::risk::RiskKinds;
 use berth_ops::action::accepts_members;
 use berth_ops::formula;
 use berth_ops::review::Review;
@@ -48,6 +49,8 @@ struct Planned {
     /// The [`Form::digest`] of the planned values.
     planned: Option<u64>,
     accepts_risks: bool,
+    /// The losses that the page has shown, separated by commas.
+    losses: String,
 }
 
 impl Planned {
@@ -96,14 +99,6 @@ impl Form {
         Ok((planner.describe(&planned?).await?, review))
     }
 
-    /// Returns true if the move has a risk that a person must accept.
-    async fn needs_consent(&self, visit: &Visit) -> Result<bool, Problem> {
-        let ids = self.ids();
-        let planner = ListPlanner { rpc: &visit.rpc, ids: (!ids.is_empty()).then_some(&ids) };
-        let planned = self.new_move(&Change::default(), "")?.plan(&planner).await;
-        Ok(Review::of_plan(&planned).needs_consent())
-    }
-
     fn spec(&self) -> Result<v1::MigrationSpec, Problem> {
         let labels = input::labels("labels", input::words(&self.labels))?;
         let mut selector = SelectorInput { labels, percent: text(self.percent.trim()), ..Default::default() };
@@ -137,6 +132,7 @@ impl Form {
             cordon_source: self.cordon_source,
             overcommit: false,
             source_lost: false,
+            accept: Vec::new(),
             automatic: self.automatic,
             ramp: (ramp != RampInput::default()).then_some(ramp),
         };
@@ -212,20 +208,31 @@ async fn create(visit: &Visit, form: &Form, shown: &Planned, change: &Change) ->
     if shown.planned.is_none() {
         return Err(Problem::invalid("planned", "is missing; review the plan below, and submit its form"));
     }
-    if !shown.accepts_risks && form.needs_consent(visit).await? {
+    let mut new = form.new_move(change, &shown.plan_token)?;
+    if shown.accepts_risks {
+        new.accept(
+            RiskKinds::parse(input::words(&shown.losses))
+                .map_err(|problem| Problem::invalid("losses", problem))?,
+        );
+    }
+    let ids = form.ids();
+    let planner = ListPlanner { rpc: &visit.rpc, ids: (!ids.is_empty()).then_some(&ids) };
+    let review = Review::of_plan(&new.plan(&planner).await);
+    review.refuse(review.losses()).map_err(|refusal| widgets::refusal(&refusal))?;
+    if !shown.accepts_risks && review.needs_consent() {
         return Err(Problem::invalid(
             "plan",
             "the move can cut devices off or lose data; remove the cause, or accept the risks below",
         ));
     }
     let Change { request_id, reason, .. } = change.clone();
-    let outcome = form.new_move(change, &shown.plan_token)?.create(&visit.rpc, false).await?;
+    let outcome = new.create(&visit.rpc, false).await?;
     let migration = outcome.migration.ok_or_else(Problem::incomplete)?;
-    if accepts_members(&migration) && !form.ids().is_empty() {
+    if accepts_members(&migration) && !ids.is_empty() {
         let (name, on_error) = (migration.name.clone(), v1::OnError::Continue.into());
         let start =
             v1::StageMigrationStart { request_id, reason, validate_only: false, name, on_error, seal: true };
-        staging::stage(&visit.rpc, start, Some(&form.ids())).await?;
+        staging::stage(&visit.rpc, start, Some(&ids)).await?;
     }
     Ok(migration.name)
 }
@@ -272,8 +279,14 @@ fn result(
     plan_token: &str,
     change: &Change,
 ) -> Markup {
+    let losses = review.losses();
+    let mut label = "Move the devices despite the effects above".to_owned();
+    if !losses.is_empty() {
+        label += &format!(", and accept {}", losses.names().join(", "));
+    }
     let consent = html! {
-        @if review.needs_consent() { (checkbox("accepts_risks", "Move the devices despite the effects above", false)) }
+        @if review.needs_consent() { (checkbox("accepts_risks", &label, false)) }
+        @if !losses.is_empty() { input type="hidden" name="losses" value=(losses); }
     };
     html! {
         (card("Plan", html! { div.body { (plan::show(plan)) p.muted { "Nothing has changed yet." } } }))

@@ -6,9 +6,10 @@ use berth_json::next_steps::awaited_command;
 use berth_json::progress::Progress;
 use berth_json::risk::Risk;
 use berth_json::waiting::split_cause;
-use berth_ops::review::Review;
+use berth_ops::review::{Review, Unaccepted};
 use berth_proto::kinds::ConditionKind;
 use berth_proto::v1;
+use http::StatusCode;
 use maud::{Markup, Render, html};
 
 use super::Visit;
@@ -264,6 +265,13 @@ pub(super) fn commands(findings: &[Risk]) -> Markup {
 
 pub(super) fn review(title: &str, review: &Review) -> Markup {
     html! { (messages(Tone::Warning, title, &review.warnings)) (commands(&review.risks)) }
+}
+
+/// Refuses a move on a page that has a box for its risks.
+pub(super) fn refusal(refusal: &Unaccepted) -> Problem {
+    let detail =
+        format!("these risks are not accepted: {}; remove the causes, or tick their box", refusal.risks);
+    Problem::new(StatusCode::CONFLICT, "RISK_NOT_ACCEPTED", detail)
 }
 
 /// Warns that a page has only this node's data.

@@ -29,6 +29,7 @@ fn device_move() -> v1::Move {
         phase: v1::MemberPhase::Instructed as i32,
         retry_after: Some(prost_types::Duration { seconds: 1, nanos: 0 }),
         returning: true,
+        holds_messages: false,
     }
 }
 

@@ -47,6 +47,7 @@ fn listed_spec() -> MigrationSpec {
         ramp: Ramp::default(),
         planned: None,
         is_source_lost: false,
+        accepted: Default::default(),
     }
 }
 
@@ -73,6 +74,7 @@ fn selector_spec() -> MigrationSpec {
         ramp: Ramp::default(),
         planned: None,
         is_source_lost: false,
+        accepted: Default::default(),
     }
 }
 
@@ -194,6 +196,7 @@ fn migration_progress() {
         trial: None,
         unreadable_hubs: None,
         next_history_key: 9,
+        accepted: Default::default(),
     };
     let wave =
         WaveState { flips: 3, flipped_revision: Revision(300), flipped_at: Timestamp(1_700_000_000_000) };
@@ -412,8 +415,7 @@ goldens! {
             status: v1::MappingStatus::Assigned as i32,
             basis_points: 2_500,
             everything: true,
-        })),
-    } => "08021a2a0a09612e6578616d706c6512057765752d311a04306e653122090a0472696e67120132280330c4133801\
+        })),accept: Vec::new()} => "08021a2a0a09612e6578616d706c6512057765752d311a04306e653122090a0472696e67120132280330c4133801\
         220712057765752d322a0308ac022a0310e8072a021a00320b6170702e6578616d706c65380140014801";
     handover_spec: v1::MigrationSpec {
         mode: v1::MigrationMode::Handover as i32,
@@ -427,8 +429,7 @@ goldens! {
                 roll_back: true,
             }),
             nudge_method: text("reprovision"),
-            nudge_property: String::new(),
-        }),
+            nudge_property: String::new(),disconnect_seconds: 0}),
         ..v1::MigrationSpec::default()
     } => "0801522108fa0110a8461a0c086410d00f1a0308880e2001220b726570726f766973696f6e";
     spec_with_nudge_property: v1::MigrationSpec {
@@ -553,16 +554,14 @@ goldens! {
         validate_only: true,
         name: text("migrations/17"),
         expected_revision: 300,
-        accept_no_lever: true,
-    } => "0a017212037768791801220d6d6967726174696f6e732f313728ac023001";
+        accept_no_lever: true,accept: Vec::new()} => "0a017212037768791801220d6d6967726174696f6e732f313728ac023001";
     release_wave_request: v1::ReleaseWaveRequest {
         request_id: text("r"),
         reason: text("why"),
         validate_only: true,
         name: text("migrations/17"),
         expected_revision: 300,
-        wave: 2,
-    } => "0a017212037768791801220d6d6967726174696f6e732f313728ac023002";
+        wave: 2,accept: Vec::new()} => "0a017212037768791801220d6d6967726174696f6e732f313728ac023002";
     roll_back_migration_request: v1::RollBackMigrationRequest {
         name: text("migrations/17"),
         at_once: true,

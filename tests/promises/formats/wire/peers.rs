@@ -175,7 +175,7 @@ goldens! {
         call: Some(internal::forward_request::Call::ReadThrough(internal::ReadThrough { device_id: text("d") })),
     } => "12030a0164";
     forward_verify: internal::ForwardRequest {
-        call: Some(internal::forward_request::Call::Verify(internal::Verify { device_id: text("d"), epoch: 7 })),
+        call: Some(internal::forward_request::Call::Verify(internal::Verify { device_id: text("d"), epoch: 7,is_message: false})),
     } => "1a050a01641007";
     forward_allocate: internal::ForwardRequest {
         call: Some(internal::forward_request::Call::Allocate(internal::Allocate {

@@ -11,8 +11,7 @@ goldens! {
             spec: Some(v1::MigrationSpec { mode: 2, ..v1::MigrationSpec::default() }),
             consistency: None,
             migration: String::new(),
-            enrollments_max: 0,
-        })),
+            enrollments_max: 0,accept: Vec::new()})),
     } => "0a040a020802";
     plan_migration_enrollments: v1::PlanMigrationRequest {
         message: Some(v1::plan_migration_request::Message::Start(v1::PlanMigrationStart {

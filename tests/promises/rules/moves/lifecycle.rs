@@ -144,6 +144,7 @@ pub fn spec(mode: Mode, ramp: Ramp) -> MigrationSpec {
         ramp,
         planned: None,
         is_source_lost: false,
+        accepted: Default::default(),
     }
 }
 

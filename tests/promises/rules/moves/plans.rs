@@ -354,6 +354,7 @@ fn plan_with(model: &Model, waves: Vec<WaveSize>, devices: u64, ramp: Ramp, quot
         ramp,
         planned: None,
         is_source_lost: false,
+        accepted: Default::default(),
     };
     let topology = &model.topology;
     let mapping = Mapping {
@@ -538,6 +539,7 @@ pub fn evacuation(hub: &str, target: Target) -> MigrationSpec {
         ramp: Ramp::default(),
         planned: None,
         is_source_lost: false,
+        accepted: Default::default(),
     }
 }
 

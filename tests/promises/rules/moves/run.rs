@@ -106,5 +106,6 @@ pub(crate) fn cut_over(target: Target) -> MigrationSpec {
         ramp: Ramp::default(),
         planned: None,
         is_source_lost: false,
+        accepted: Default::default(),
     }
 }

@@ -53,6 +53,7 @@ fn spec(traffic: Vec<TrafficStep>) -> MigrationSpec {
         ramp: Ramp::default(),
         planned: None,
         is_source_lost: false,
+        accepted: Default::default(),
     }
 }
 

@@ -16,7 +16,9 @@ use crate::resolver::rules::{assignment_delay, is_unanswered};
 impl Attempt {
     /// Returns true if [`Resolver::hold`] must ask the cluster.
     pub fn is_held(&self) -> bool {
-        self.at.doubt.is_some() && is_guarded(self.kind, self.accept_loss)
+        let is_leaving = self.at.moving.as_ref().is_some_and(|moving| moving.holds_messages);
+        let may_be_lost = self.at.doubt.is_some() || (is_leaving && self.kind == OperationKind::Message);
+        may_be_lost && is_guarded(self.kind, self.accept_loss)
     }
 }
 

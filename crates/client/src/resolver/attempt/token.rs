@@ -123,6 +123,7 @@ mod tests {
             phase: v1::MemberPhase::Arrived,
             retry_after: Some(Duration::from_millis(250)),
             returning: true,
+            holds_messages: true,
         };
         let ages = [Duration::ZERO, Duration::from_millis(5), Duration::from_secs(90), Duration::MAX];
         for (source, age) in SOURCES.into_iter().zip(ages) {

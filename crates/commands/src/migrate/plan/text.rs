@@ -8,7 +8,7 @@ use berth_json::names;
 use berth_json::plan::{
     Conflict, CostChange, EnrollmentSample, HubPair, Limit, Plan, PlannedWave, Reservation, SampledDevice,
 };
-use berth_json::risk::{RiskKind, texts};
+use berth_json::risk::{Risk, RiskKind, RiskKinds, texts};
 use berth_proto::convert::CONFLICT_RISKS;
 
 use crate::progress::format_seconds;
@@ -86,6 +86,10 @@ pub(super) fn print(mode: Mode, plan: &Plan, verbose: bool, screen: &mut Screen)
     warnings.extend(conflicts.map(describe_conflict));
     for (label, lines) in [("Note", &texts(notes)), ("Warning", &warnings), ("Obstacle", &plan.obstacles)] {
         lines.iter().try_for_each(|line| screen.print_text(&format!("{label}: {line}")))?;
+    }
+    let unaccepted = RiskKinds::from_iter(plan.risks.iter().map(Risk::unaccepted)) - RiskKind::Revoked.into();
+    if !unaccepted.is_empty() {
+        screen.print_text(&format!("Consent: remove the causes, or add --accept {unaccepted}"))?;
     }
     screen.close_with(&plan.risks);
     plan.next_steps.iter().try_for_each(|step| screen.print_command("Next", step))

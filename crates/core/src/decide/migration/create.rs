@@ -6,6 +6,7 @@ use std::sync::Arc;
 use super::super::DecideResult;
 use super::super::assign::check_open;
 use super::history_entry;
+use crate::disconnect::Trial;
 use crate::migration::{
     LATE_SECONDS_MAX, MIGRATION_NAME_BYTES_MAX, MIGRATIONS_MAX, MigrationChange, MigrationHead,
     MigrationSpec, Mode, Nudge, OPEN_MIGRATIONS_MAX, Phase, Population, ROUTES_BYTES_MAX, ROUTES_MAX, Ramp,
@@ -43,6 +44,12 @@ pub(in crate::decide) fn create(
     let migration = view.migrations().next_no();
     let mut head = MigrationHead::planned(migration, revision);
     head.traffic = vec![TrafficState::default(); spec.traffic.len()];
+    if view.feature_level() >= levels::CONSENT {
+        head.accepted = Some(spec.accepted);
+    }
+    if let Some(Nudge::Disconnect(_)) = spec.ramp.nudge {
+        head.trial = Some(Trial::Pending);
+    }
     delta.migrations.push(MigrationChange::Spec(migration, Arc::new(spec.clone())));
     let actor = &proposal.actor;
     let mut history = vec![history_entry(&mut head, (actor, &proposal.reason), revision, now)];
@@ -208,6 +215,9 @@ fn check_ramp(spec: &MigrationSpec) -> Result<(), Rejection> {
             spec,
             "the abort rule has no threshold; set a share of failed or late devices",
         ));
+    }
+    if spec.is_source_lost && matches!(ramp.nudge, Some(Nudge::Disconnect(_))) {
+        return Err(invalid_spec(spec, "a lost source cannot disconnect its devices; remove the disconnect"));
     }
     ramp.nudge.as_ref().and_then(Nudge::problem).map_or(Ok(()), |problem| Err(invalid_spec(spec, problem)))
 }

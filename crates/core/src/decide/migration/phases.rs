@@ -146,6 +146,7 @@ impl<'v, V: View> StepContext<'v, V> {
                 self.clear_traffic_errors(&mut draft);
                 self.accept(draft, Vec::new())
             }
+            (phase, _) if !self.accepts.is_empty() && !phase.is_terminal() => self.transition_to(phase),
             _ => Err(self.wrong_phase("resumed", "only a PAUSED migration can be resumed")),
         }
     }

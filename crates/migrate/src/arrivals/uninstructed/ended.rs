@@ -9,11 +9,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use berth_core::{DeviceId, HubNo, MigrationNo, Scope, ScopeNo};
-use berth_reconcile::{DPS_OPERATIONS, Gate, GroupRow, Priority, QueryResult, Term};
+use berth_reconcile::{DPS_OPERATIONS, Gate, GroupRow, Priority, QUERY_DEVICES_MAX, QueryResult, Term};
 use parking_lot::Mutex;
 use tokio::sync::{Mutex as AsyncMutex, oneshot};
 
-use crate::member::signs::{HubAnswer, QUERY_DEVICES_MAX, poll_interval, send_query};
+use crate::member::signs::{HubAnswer, poll_interval, send_query};
 
 /// The longest wait between looks.
 pub(super) const LOOK_DELAY_MAX: Duration = Duration::from_mins(45);

@@ -9,13 +9,13 @@ use std::collections::HashSet;
 use std::time::Duration;
 
 use berth_core::{Backoff, MigrationNo, Scope, ScopeNo};
-use berth_reconcile::{EXPECTED_PAGE_ROWS, GroupRow, Priority, QueryError, QueryResult};
+use berth_reconcile::{EXPECTED_PAGE_ROWS, GroupRow, Priority, QUERY_DEVICES_MAX, QueryError, QueryResult};
 use parking_lot::Mutex;
 
 use self::signs::Look;
 use super::ended::{LOOK_DELAY_MAX, next_look};
 use super::{Stage, UninstructedArrivals};
-use crate::member::signs::{QUERY_DEVICES_MAX, poll_rate};
+use crate::member::signs::poll_rate;
 
 /// The waits between the looks of an open migration that find nothing.
 const LOOK_DELAYS: Backoff = Backoff::new(Duration::from_secs(10), LOOK_DELAY_MAX);

@@ -98,7 +98,7 @@ impl Api {
                     .into_iter();
             }
             let reason = if write.reason().is_empty() { planned.reason.as_str() } else { write.reason() };
-            let command = Command::CreateMigration(Box::new(migration_spec(request, planned)?));
+            let command = self.creation(migration_spec(request, planned)?)?;
             let no = match self
                 .directory
                 .propose(Proposal { reason: reason.to_owned(), ..write.proposal(command) })
@@ -197,6 +197,7 @@ fn migration_spec(
         }),
         automatic: request.automatic,
         ramp: request.ramp.clone(),
+        accept: request.spec.as_ref().map(|spec| spec.accept.clone()).unwrap_or_default(),
         ..Default::default()
     };
     migration_spec_from(&name[..name.floor_char_boundary(MIGRATION_NAME_BYTES_MAX)], Some(message))

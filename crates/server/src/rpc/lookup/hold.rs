@@ -1,9 +1,9 @@
-//! Holds a twin write or a message whose mapping is in doubt. The leader decides.
+//! Holds a twin write or a message whose mapping is in doubt, and a message to a device that is leaving. The leader decides.
 
-use berth_core::Epoch;
+use berth_core::{Epoch, levels};
 use berth_proto::error::ApiError;
 use berth_proto::internal as peer;
-use berth_proto::v1::LookupResult;
+use berth_proto::v1::{LookupResult, OperationKind};
 
 use super::read_through::without_redirect;
 use crate::rpc::{Api, parse_device_id};
@@ -14,8 +14,11 @@ impl Api {
         &self,
         device: &str,
         found: &LookupResult,
+        kind: OperationKind,
     ) -> Result<(), ApiError> {
-        if found.doubt == 0 {
+        let is_message = kind == OperationKind::Message;
+        let holds_messages = found.r#move.as_ref().is_some_and(|moving| moving.holds_messages);
+        if found.doubt == 0 && !(is_message && holds_messages) {
             return Ok(());
         }
         // Boxing this rare path keeps the future of every other lookup small.
@@ -24,15 +27,15 @@ impl Api {
                 let device = parse_device_id(device)?;
                 return self
                     .reconciler
-                    .admit_write(&device, Epoch(found.epoch))
+                    .admit_write(&device, Epoch(found.epoch), is_message)
                     .await
                     .map_err(without_redirect);
             }
-            let mapping = peer::Verify { device_id: device.to_owned(), epoch: found.epoch };
+            let mapping = peer::Verify { device_id: device.to_owned(), epoch: found.epoch, is_message };
             let call = Some(peer::forward_request::Call::AdmitWrite(mapping));
             match self.reconciler.forward(peer::ForwardRequest { call }).await {
                 // During a rolling upgrade, the leader may not know this call. It would let its own callers write too.
-                Err(ApiError::Invalid(_)) if !self.directory.newest().has_marks() => Ok(()),
+                Err(ApiError::Invalid(_)) if !self.directory.newest().has_level(levels::MARKS) => Ok(()),
                 result => result.map(drop),
             }
         })

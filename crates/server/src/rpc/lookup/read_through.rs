@@ -81,7 +81,7 @@ impl Api {
         if role == Role::Leader {
             return self.reconciler.recheck(device, epoch).await.map_err(without_redirect);
         }
-        let verify = peer::Verify { device_id: device.to_string(), epoch: epoch.0 };
+        let verify = peer::Verify { device_id: device.to_string(), epoch: epoch.0, is_message: false };
         let call = peer::ForwardRequest { call: Some(peer::forward_request::Call::Verify(verify)) };
         self.reconciler.forward(call).await.map(|_| true)
     }

@@ -8,6 +8,7 @@ use berth_proto::v1;
 use futures_util::StreamExt;
 use tonic::{Request, Response, Status, Streaming};
 
+use super::consent::parse_kinds;
 use super::parse_migration_name;
 use crate::rpc::Api;
 use crate::rpc::common::{WriteContext, request_actor};
@@ -34,6 +35,7 @@ impl Api {
     ) -> Result<Response<v1::StartRollbackResponse>, Status> {
         let (actor, request) = (request_actor(&request), request.into_inner());
         let write = WriteContext::parse(actor, &request.request_id, &request.reason, request.validate_only)?;
+        let accept = request.options.as_ref().map(|options| options.accept.clone()).unwrap_or_default();
         let action = match rollback_from(request.options)? {
             // Every feature level has this form.
             plain if !plain.follows && plain.nudge.is_none() => {
@@ -41,6 +43,7 @@ impl Api {
             }
             rollback => MigrationAction::Return(rollback),
         };
+        let action = self.with_consent(&write, &request.name, action, &accept).await?;
         let (header, migration) =
             self.propose_step(&write, &request.name, request.expected_revision, action).await?;
         Ok(Response::new(v1::StartRollbackResponse { header: Some(header), migration }))
@@ -52,7 +55,9 @@ impl Api {
     ) -> Result<Response<v1::PlanRollbackResponse>, Status> {
         let request = request.into_inner();
         let no = parse_migration_name(&request.name)?;
-        Ok(Response::new(self.rollback_plan(no, &rollback_from(request.options)?).await?))
+        let options = request.options.unwrap_or_default();
+        let accepts = parse_kinds(&options.accept)?;
+        Ok(Response::new(self.rollback_plan(no, &rollback_from(Some(options))?, accepts).await?))
     }
 
     pub(in crate::rpc) async fn plan_balance_cut_over(

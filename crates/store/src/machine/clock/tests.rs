@@ -34,6 +34,7 @@ fn reset_caps_evidence_and_timers_however_entries_are_grouped() {
         ramp: Ramp::default(),
         planned: None,
         is_source_lost: false,
+        accepted: Default::default(),
     };
     let members = vec![("d-2".parse().unwrap(), WaveNo(0))];
     let chunk = StageChunk { chunk: ChunkNo(0), source: hub("a"), target: hub("b"), members };

@@ -91,6 +91,7 @@ fn spec() -> impl Strategy<Value = v1::MigrationSpec> {
                 ramp: (ramp != Ramp::default()).then(|| ramp_message(&ramp)),
                 traffic,
                 population: Some(population),
+                accept: Vec::new(),
             }
         },
     )
@@ -266,6 +267,7 @@ fn core_spec(mode: Mode, population: Population, waves: usize) -> MigrationSpec 
         ramp: Ramp::default(),
         planned: None,
         is_source_lost: false,
+        accepted: Default::default(),
     }
 }
 

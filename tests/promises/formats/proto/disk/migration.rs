@@ -186,6 +186,7 @@ pub(super) fn spec() -> impl Strategy<Value = MigrationSpec> {
                     ramp,
                     planned: overcommits.then_some(Members { members: 300, digest: u64::MAX }),
                     is_source_lost: cordons_source,
+                    accepted: Default::default(),
                 }
             },
         )
@@ -300,6 +301,7 @@ fn head() -> impl Strategy<Value = MigrationHead> {
                     trial,
                     unreadable_hubs: at_once.then(|| vec![HubNo(no); usize::from(released % 3)]),
                     next_history_key: next_change,
+                    accepted: Default::default(),
                 }
             },
         )
@@ -443,6 +445,7 @@ fn largest_valid_records_fit_in_a_row() {
             ramp: Ramp::default(),
             planned: Some(Members { members: u64::MAX, digest: u64::MAX }),
             is_source_lost: true,
+            accepted: Default::default(),
         };
         let bytes = encode_migration_spec(&spec);
         assert!(bytes.len() <= ROW_VALUE_BYTES_MAX, "a specification of {} bytes", bytes.len());
@@ -472,6 +475,7 @@ fn largest_valid_records_fit_in_a_row() {
             trial: Some(Trial::Running { device: "d".repeat(128).parse().unwrap(), to: HubNo(u32::MAX) }),
             unreadable_hubs: Some(vec![HubNo(u32::MAX); berth_core::migration::UNREADABLE_HUBS_MAX]),
             next_history_key: u32::MAX,
+            accepted: Default::default(),
         };
         let bytes = encode_migration_head(&head);
         assert!(bytes.len() <= ROW_VALUE_BYTES_MAX, "a head of {} bytes", bytes.len());

@@ -103,6 +103,7 @@ impl ModelDirectory {
             ramp: Ramp { nudge: Some(Nudge::Method("reprovision".to_owned())), ..Ramp::default() },
             planned: None,
             is_source_lost: is_evacuation,
+            accepted: Default::default(),
         };
         cluster.propose(Command::CreateMigration(Box::new(spec))).unwrap();
         let members =

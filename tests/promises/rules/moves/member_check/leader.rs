@@ -8,14 +8,15 @@ use std::time::Duration;
 use berth_core::hop::Health;
 use berth_core::member_check::{
     CachedEnrollment, CheckAction, CheckFailure, CheckObservation, CheckRequest, GroupLever, Hindrance,
-    KnownHub, LeaderKnowledge, MemberCheck, MoveDirection, MoveState, ObservedEnrollment, PollResult,
-    WRITE_REFUSED,
+    HubReadings, KnownHub, LeaderKnowledge, MemberCheck, MoveDirection, MoveState, ObservedEnrollment,
+    PollResult, WRITE_REFUSED,
 };
 use berth_core::migration::{MemberOutcome, Nudge};
 use berth_core::reconcile::{
     EnrollmentVerdict, ObservedIdentity, ObservedRegistration, Verdict, VerifyTrigger, event_after_restore,
     judge_enrollment, judge_removed_member,
 };
+use berth_core::risk::RiskKind;
 use berth_core::{Command, Epoch, HubNo, MemberEvent, Timestamp};
 
 use super::device::{EnrollmentKind, Firmware};
@@ -212,6 +213,8 @@ impl MemberModel {
             has_hook: memory.has_hook,
             is_restored: memory.is_restored,
             has_unconfirmed_write: false,
+            guarded: RiskKind::QueuedMessages.into(),
+            held_for: Duration::ZERO,
         };
         let (machine, actions) = MemberCheck::start(state, known);
         let check =
@@ -238,10 +241,18 @@ impl MemberModel {
                     }))
                 })
             }
-            CheckRequest::ReadGroup if self.leader[index].has_hook => {
-                CheckObservation::Group(GroupLever::Directed)
+            CheckRequest::ReadGroup => {
+                let has_hook = self.leader[index].has_hook;
+                let lever = if has_hook { GroupLever::Directed } else { GroupLever::NeedsHook };
+                CheckObservation::Group { lever, resets_twin: false }
             }
-            CheckRequest::ReadGroup => CheckObservation::Group(GroupLever::NeedsHook),
+            // These devices have nothing to lose, but each further read can fail or come late.
+            CheckRequest::ReadLosses(hub) => {
+                let mut readings = HubReadings::default();
+                readings.origin.identity = device.identities.at(self.cluster.hub_name(hub));
+                CheckObservation::Hubs(Box::new(readings))
+            }
+            CheckRequest::ConfirmEmptyQueue(_) => CheckObservation::Done,
             CheckRequest::ReadIdentity(hub) => CheckObservation::Identity(match self.cluster.hub_name(hub) {
                 hub if self.hubs_down.contains(hub) => ObservedIdentity::Unknown,
                 hub => device.identities.at(hub),

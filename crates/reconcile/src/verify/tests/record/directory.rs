@@ -191,6 +191,7 @@ fn spec(mode: Mode, is_evacuation: bool, [source, target]: [usize; 2]) -> Box<Mi
         ramp: Ramp::default(),
         planned: None,
         is_source_lost: is_evacuation,
+        accepted: Default::default(),
     })
 }
 

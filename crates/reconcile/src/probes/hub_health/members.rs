@@ -1,0 +1,191 @@
+//! Reads a device at its two hubs before it is redirected. The leader's checks and the allocation hook share these reads.
+
+use std::time::Duration;
+
+use berth_azure::hub::Twin;
+use berth_core::hop::{Belongings, HopEnd};
+use berth_core::member_check::{Hindrance, HubReadings, IDENTITY_REFUSED, IDENTITY_UNREAD};
+use berth_core::migration::Migration;
+use berth_core::reconcile::ObservedIdentity;
+use berth_core::risk::{RiskKind, RiskKinds};
+use berth_core::{DeviceId, Hub, HubNo};
+use berth_store::machine::Snapshot;
+
+use super::HubHealth;
+use crate::azure::api::{registry_identity, twin_identity};
+use crate::azure::belongings::{identity_belongings, twin_belongings};
+use crate::azure::gate::Priority;
+use crate::outcome::{FailureCause, HubRefusal, QueryError, QueryResult};
+
+/// What one hub shows about a device.
+#[derive(Default)]
+pub struct MemberReading {
+    pub end: HopEnd,
+    pub belongings: Belongings,
+    /// Set if the hub has shown the twin.
+    pub twin: Option<Twin>,
+    /// See [`HubReadings::unread`].
+    pub unread: Option<Hindrance>,
+}
+
+/// How a read treats a missing twin and a failure.
+#[derive(Clone, Copy)]
+pub(crate) struct ReadRules {
+    /// A hub may hide the twin of a disabled device, so only its registry shows that there is no identity.
+    pub(crate) confirms_absence: bool,
+    /// A failure in Azure becomes [`MemberReading::unread`], and the migration's consent decides.
+    pub(crate) needs_consent: bool,
+}
+
+impl HubHealth {
+    /// Returns `Unknown` if the hub is down. If the hub refuses the read, this fails for a member that must wait, and
+    /// returns `Unknown` for any other device.
+    pub(crate) async fn identity_before_move(
+        &self,
+        device: &DeviceId,
+        no: HubNo,
+    ) -> QueryResult<ObservedIdentity> {
+        Ok(self.read_origin(device, no, false).await?.end.identity)
+    }
+
+    /// Reads a device at the hub that it leaves. Without `needs_consent`, this fails as [`Self::identity_before_move`] does.
+    pub async fn read_origin(
+        &self,
+        device: &DeviceId,
+        no: HubNo,
+        needs_consent: bool,
+    ) -> QueryResult<MemberReading> {
+        self.read_member(device, no, ReadRules { confirms_absence: true, needs_consent }).await
+    }
+
+    /// Completes the reading at the origin with the facts that the `guarded` kinds depend on. `hubs` are the origin and
+    /// the destination. A query for modules also covers the devices from `next`.
+    pub async fn read_losses(
+        &self,
+        device: &DeviceId,
+        hubs: (HubNo, HubNo),
+        origin: MemberReading,
+        guarded: RiskKinds,
+        next: impl FnOnce() -> Vec<DeviceId>,
+    ) -> QueryResult<HubReadings> {
+        let MemberReading { end, belongings, unread, .. } = origin;
+        let mut readings = HubReadings { origin: end, belongings, unread, ..HubReadings::default() };
+        if guarded.has(RiskKind::TwinOverwritten) {
+            // A registry read for each healthy member would slow the move to that small quota.
+            let rules = ReadRules { confirms_absence: false, needs_consent: true };
+            let destination = self.read_member(device, hubs.1, rules).await?;
+            readings.destination = destination.end;
+            readings.unread = readings.unread.or(destination.unread);
+        }
+        let may_have_modules = end.identity.status().is_some() && !end.lacks_twins && !belongings.is_edge;
+        if guarded.has(RiskKind::Modules) && may_have_modules {
+            let snapshot = self.term.directory.newest();
+            let hub = snapshot.topology().hub(hubs.0).ok_or_else(QueryError::superseded)?;
+            let migration = migration_of(&snapshot, device).ok_or_else(QueryError::superseded)?;
+            match self.modules.has_modules(&self.term, hub, migration, device, next).await {
+                Ok(has_modules) => readings.belongings.has_modules = has_modules,
+                Err(error) => readings.unread = readings.unread.or(self.excuse(device, hub, error)?),
+            }
+        }
+        Ok(readings)
+    }
+
+    pub(crate) async fn read_member(
+        &self,
+        device: &DeviceId,
+        no: HubNo,
+        rules: ReadRules,
+    ) -> QueryResult<MemberReading> {
+        let hub =
+            self.term.directory.newest().topology().hub(no).cloned().ok_or_else(QueryError::superseded)?;
+        self.probe_if_due(&hub).await;
+        if self.responds(no) == Some(false) && !self.last_probe(no).is_erratic {
+            let reason = IDENTITY_UNREAD.because(&format!("{} does not respond", hub.name));
+            return Ok(MemberReading {
+                unread: self.unless_exempt(device, &hub, reason),
+                ..MemberReading::default()
+            });
+        }
+        let error = match self.read_hub(&hub, device, rules.confirms_absence).await {
+            Ok(reading) => return Ok(reading),
+            Err(error) => error,
+        };
+        if error.is_from_azure && error.cause == FailureCause::Unavailable {
+            self.hubs.lock().entry(no).or_default().due = Duration::ZERO;
+        }
+        if rules.needs_consent {
+            return Ok(MemberReading {
+                unread: self.excuse(device, &hub, error)?,
+                ..MemberReading::default()
+            });
+        }
+        if error.cause.is_closed_hub() && !self.requires_identity(device, &hub) {
+            return Ok(MemberReading::default());
+        }
+        Err(error)
+    }
+
+    async fn read_hub(
+        &self,
+        hub: &Hub,
+        device: &DeviceId,
+        confirms_absence: bool,
+    ) -> QueryResult<MemberReading> {
+        let mut reading = MemberReading::default();
+        reading.end.identity = ObservedIdentity::Missing;
+        match self.term.azure.twin(hub, device, Priority::Urgent).await {
+            Ok(Some(twin)) => {
+                reading.end.identity = twin_identity(&twin);
+                return Ok(MemberReading { belongings: twin_belongings(&twin), twin: Some(twin), ..reading });
+            }
+            Ok(None) if !confirms_absence => return Ok(reading),
+            Ok(None) => {}
+            // The small budget of a registry must not slow a move if the registry is closed too.
+            Err(error) if error.cause.is_closed_hub() && self.is_readable(hub.no) => {
+                reading.end.lacks_twins = error.cause == FailureCause::HubRefused(HubRefusal::NotInTier);
+            }
+            Err(error) => return Err(error),
+        }
+        if let Some(identity) = self.term.azure.registry_entry(hub, device, Priority::Spare).await? {
+            reading.end.identity = registry_identity(&identity);
+            reading.belongings = identity_belongings(&identity);
+        }
+        Ok(reading)
+    }
+
+    /// Converts the failure of a read to [`HubReadings::unread`]. A spent budget refills, so it stays an error.
+    fn excuse(&self, device: &DeviceId, hub: &Hub, error: QueryError) -> QueryResult<Option<Hindrance>> {
+        let reason = match error.cause {
+            _ if error.cause.is_closed_hub() => IDENTITY_REFUSED,
+            FailureCause::Unavailable | FailureCause::InvalidResponse if error.is_from_azure => {
+                IDENTITY_UNREAD
+            }
+            _ => return Err(error),
+        };
+        Ok(self.unless_exempt(device, hub, reason.because(&error.problem)))
+    }
+
+    /// No member waits for a hub that has no credential, or that an operator has given up.
+    fn unless_exempt(&self, device: &DeviceId, hub: &Hub, reason: Hindrance) -> Option<Hindrance> {
+        let snapshot = self.term.directory.newest();
+        let migration = migration_of(&snapshot, device)?;
+        let is_evacuated = snapshot.migrations().is_evacuated(snapshot.topology(), hub, migration);
+        (self.term.azure.has_credential(hub) && !is_evacuated).then_some(reason)
+    }
+
+    /// Returns true if only the registry can show whether a member may move.
+    pub(crate) fn requires_registry(&self, device: &DeviceId, hub: &Hub) -> bool {
+        self.last_probe(hub.no).refuses_twins && self.requires_identity(device, hub)
+    }
+
+    fn requires_identity(&self, device: &DeviceId, hub: &Hub) -> bool {
+        let snapshot = self.term.directory.newest();
+        migration_of(&snapshot, device).is_some_and(|migration| {
+            snapshot.migrations().requires_identities(snapshot.topology(), hub, migration)
+        })
+    }
+}
+
+fn migration_of<'s>(snapshot: &'s Snapshot, device: &DeviceId) -> Option<&'s Migration> {
+    snapshot.migrations().get(snapshot.device(device).ok()??.member?.migration)
+}

@@ -1,0 +1,56 @@
+//! Marks the findings of a plan that need consent, and withholds the commands that would escape it.
+
+use berth_core::levels;
+use berth_core::risk::{RiskKind, RiskKinds};
+use berth_proto::{internal as peer, v1};
+
+use crate::rpc::Api;
+
+/// What a planned move may do without its operator.
+#[derive(Clone, Copy)]
+pub(crate) struct Consent {
+    /// Empty if the move needs no consent.
+    pub(crate) unaccepted: RiskKinds,
+    /// The move switches waves, which an outage stops. A rollback does not.
+    pub(crate) is_cut_over: bool,
+}
+
+impl Api {
+    /// Returns the risks that a new migration would wait for. Below their feature level, it cannot store any.
+    pub(crate) fn unaccepted_if_created(&self, accepted: RiskKinds) -> RiskKinds {
+        if self.directory.newest().has_level(levels::CONSENT) {
+            RiskKinds::ALL - accepted
+        } else {
+            RiskKinds::NONE
+        }
+    }
+}
+
+impl Consent {
+    /// The survey has set `accept` for each loss that it found in a member.
+    pub(crate) fn apply(self, findings: &mut [v1::Risk], survey: &peer::MoveSurveyed) {
+        let outages = if self.is_cut_over { RiskKinds::OUTAGES } else { RiskKinds::NONE };
+        let mut withholding = RiskKinds::NONE;
+        for finding in findings.iter_mut() {
+            let outage = RiskKinds::from_iter(outages.iter().filter(|kind| finding.is(*kind)));
+            let losses = RiskKinds::known(&finding.accept) & self.unaccepted;
+            finding.accept = (losses | (outage & self.unaccepted)).names();
+            withholding |= losses;
+            if finding.is(RiskKind::Revoked) && !survey.has_no_revoked_in_groups {
+                withholding |= self.unaccepted & RiskKind::Revoked.into();
+            }
+        }
+        if withholding.is_empty() {
+            return;
+        }
+        for finding in findings.iter_mut().filter(|finding| !finding.commands.is_empty()) {
+            finding.commands.clear();
+            finding.undo_commands.clear();
+            finding.accept = withholding.names();
+            finding.text += &format!(
+                "; Berth withholds the command, because it cannot hold the devices of a pointed group; remove the causes, \
+                 or add --accept {withholding}"
+            );
+        }
+    }
+}

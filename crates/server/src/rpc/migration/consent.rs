@@ -1,0 +1,70 @@
+//! Adds an operator's consent to the creation and the steps of a migration.
+
+use berth_core::migration::{MigrationSpec, Nudge, Phase};
+use berth_core::risk::RiskKinds;
+use berth_core::{Command, MigrationAction, levels};
+use berth_proto::error::ApiError;
+use berth_proto::v1::ErrorReason;
+use tonic::Code;
+
+use super::parse_migration_name;
+use crate::rpc::Api;
+use crate::rpc::common::WriteContext;
+
+impl Api {
+    /// Returns the command that creates a migration. An older node would store another spec, so it omits what that lacks.
+    pub(crate) fn creation(&self, mut spec: MigrationSpec) -> Result<Command, ApiError> {
+        if !self.directory.newest().has_level(levels::CONSENT) {
+            if let Some(Nudge::Disconnect(_)) = spec.ramp.nudge {
+                let message = "a migration that is created with a disconnect needs feature level 11; create it without a \
+                               nudge, and then call SetNudge";
+                return Err(ApiError::with_reason(
+                    Code::FailedPrecondition,
+                    ErrorReason::FeatureLevelTooLow,
+                    message,
+                ));
+            }
+            spec.accepted = RiskKinds::NONE;
+        }
+        Ok(Command::CreateMigration(Box::new(spec)))
+    }
+
+    /// Returns the step that also accepts the kinds in `accept`. Fails if it would switch a wave during an outage.
+    pub(super) async fn with_consent(
+        &self,
+        write: &WriteContext,
+        name: &str,
+        action: MigrationAction,
+        accept: &[String],
+    ) -> Result<MigrationAction, ApiError> {
+        let kinds = parse_kinds(accept)?;
+        let no = parse_migration_name(name)?;
+        let snapshot = self.directory.barrier().await?.snapshot;
+        let Some(migration) = snapshot.migrations().get(no) else { return Ok(action) };
+        let head = &migration.head;
+        let releases_wave = match action {
+            MigrationAction::Start { .. } => head.phase == Phase::Staged,
+            MigrationAction::Release(wave) => head.phase == Phase::Moving && wave.0 == head.released,
+            _ => false,
+        };
+        if releases_wave && let Some(obstacle) = self.migrator.switch_obstacle(no, kinds).await {
+            let message = format!("{}; to switch it anyway, add --accept {}", obstacle.text, obstacle.accept);
+            let error =
+                ApiError::with_reason(Code::FailedPrecondition, ErrorReason::RiskNotAccepted, message);
+            self.unless_repeat(write, Err(error))?;
+        }
+        Ok(match head.accepted {
+            _ if kinds.is_empty() => action,
+            Some(_) => MigrationAction::Accepting(kinds, Box::new(action)),
+            // The migration predates consent and holds no member, so a script that accepts a risk must not fail.
+            None if action == MigrationAction::Resume && head.phase != Phase::Paused => {
+                MigrationAction::Remark
+            }
+            None => action,
+        })
+    }
+}
+
+pub(super) fn parse_kinds(accept: &[String]) -> Result<RiskKinds, ApiError> {
+    RiskKinds::parse(accept).map_err(|problem| ApiError::invalid("accept", problem))
+}
