@@ -61,7 +61,10 @@ async fn handover() -> Journey {
     let mut journey = Journey::start("handover").await;
     journey.load().await;
     journey.copy_identities(|device| !device.uses_dps).await;
-    journey.bed.berth(&format!("migrate create --from {A} --to {B} --automatic")).await;
+    journey
+        .bed
+        .berth(&format!("migrate create --from {A} --to {B} --automatic --accept TWIN_OVERWRITTEN"))
+        .await;
     journey.bed.point_at(B).await;
     journey.pass_time().await;
     journey.set_host_names(B).await;
@@ -160,7 +163,7 @@ impl Journey {
     }
 
     async fn roll_back(&mut self) {
-        self.bed.berth("migrate rollback 1 --follow").await;
+        self.bed.berth("migrate rollback 1 --follow --accept TWIN_OVERWRITTEN").await;
         self.bed.point_at(A).await;
         self.pass_time().await;
         self.set_host_names(A).await;

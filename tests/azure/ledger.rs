@@ -3,6 +3,7 @@
 //! The fleet model, the simulation and [`outage`] share it. Each write has a name of its own, so none replaces another.
 
 pub mod apps;
+mod departures;
 mod exemptions;
 pub mod hubs;
 mod outage;
@@ -14,6 +15,7 @@ use berth_emulator::{DeviceAtHub, MessageEvent, RunningEmulator};
 use parking_lot::Mutex;
 
 use self::apps::{Outcome, Payload, Way, Write};
+pub use self::departures::Departure;
 use self::exemptions::Exemption;
 pub use self::exemptions::{Event, Moment, Stray};
 

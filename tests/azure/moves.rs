@@ -5,6 +5,7 @@
 
 pub mod boxed;
 mod canaries;
+mod costs;
 mod destination_hints;
 mod ended;
 mod faults;

@@ -1,5 +1,6 @@
 //! Twin writes and messages to mappings that are in doubt.
 
+mod leaving;
 mod marks;
 mod switches;
 

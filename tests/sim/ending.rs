@@ -11,7 +11,7 @@ use futures_util::FutureExt as _;
 use futures_util::future::join_all;
 
 use super::apps::PROMPT;
-use super::case::Trait;
+use super::case::{Step, Trait};
 use super::cluster::{APPS, AZURE, OPERATOR, PATIENCE, Sim, endpoint};
 use super::devices::{ASLEEP, AWAKE, DELETED, FLEET, SLEEPER, WANDERER, device_number, restart};
 use super::faults::Fault;
@@ -30,7 +30,7 @@ const RECOVERY: Duration = Duration::from_secs(6);
 const ATTEMPTS_MAX: usize = 10;
 
 impl Sim {
-    pub fn end(&mut self) {
+    pub fn end(&mut self, steps: &[Step]) {
         let is_calm =
             |sim: &Self| sim.faults.iter().all(Fault::is_lasting) && Arc::strong_count(&sim.commands) == 1;
         assert!(self.pass_until(2 * PATIENCE, is_calm), "a command does not end");
@@ -48,7 +48,7 @@ impl Sim {
         let reachable = self.check_end_state(&migrations);
         self.check_answers(&reachable);
         self.check_lookups(&reachable);
-        self.check_writes();
+        self.check_writes(steps);
         self.check_replicas();
         self.check_watcher(&migrations);
     }

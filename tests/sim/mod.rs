@@ -78,7 +78,7 @@ impl Model for Case {
             let check = FinalCheck::begin();
             let mut sim = Sim::start(self, record.clone());
             sim.take_steps(&self.steps);
-            sim.end();
+            sim.end(&self.steps);
             for node in (0..3).filter_map(|index| sim.node(index)) {
                 check.end(&node.directory().newest());
             }

@@ -20,7 +20,7 @@ use super::devices::WITH_DPS;
 use super::record::Invariant;
 use crate::ledger::apps::{Outcome, Payload, Way, Write};
 use crate::ledger::hubs::Hubs;
-use crate::ledger::{Ledger, Moment, counts_losses, home};
+use crate::ledger::{Departure, Event, Ledger, Moment, counts_losses, home};
 
 const PAUSE_MS_MAX: u64 = 300;
 
@@ -98,7 +98,16 @@ impl Sim {
         }
     }
 
-    pub fn check_writes(&mut self) {
+    /// The devices register by themselves, so a departure excuses the queues of the whole case.
+    pub fn check_writes(&mut self, steps: &[Step]) {
+        let departures = steps.iter().filter_map(|step| match step.kind {
+            Kind::Evacuate | Kind::LoseHub => Some(Departure::Evacuation),
+            Kind::RollBack if step.object == 1 => Some(Departure::UrgentRollback),
+            _ => None,
+        });
+        for departure in departures.chain(self.group_to_point().map(|_| Departure::PointedGroup)) {
+            self.ledger.note(&Event::Left(None, departure));
+        }
         let azure = self.azure.running();
         let tally = self.world.enter(AZURE, || self.ledger.judge(azure, |device| home(azure, device)));
         if let Some(loss) = tally.lost.first().filter(|_| !counts_losses()) {

@@ -59,6 +59,11 @@ impl MigrationTest {
         self.start_migration(1, selector, spec).await;
     }
 
+    pub(crate) async fn start_handover_accepting(&mut self, kinds: &[&str]) {
+        let accept = kinds.iter().map(ToString::to_string).collect();
+        self.start_handover(v1::MigrationSpec { accept, ..Default::default() }).await;
+    }
+
     /// Creates, stages and starts `migrations/{number}`, with the second hub as its target.
     pub async fn start_migration(
         &mut self,

@@ -120,6 +120,8 @@ pub enum Trait {
     UsesHttps,
     /// The second device disconnects before those writes, until it registers.
     Dozes,
+    /// The operator does not repeat a refused command with `--accept`.
+    Cautious,
 }
 
 impl Trait {
@@ -128,7 +130,7 @@ impl Trait {
             Self::StaysClosed | Self::Sleeps | Self::NoHook | Self::SecondScope | Self::SmallPages => 0.5,
             Self::Group | Self::CallsEarly | Self::WithoutDps => 0.45,
             Self::Writes => 0.75,
-            Self::Dozes => 0.5,
+            Self::Dozes | Self::Cautious => 0.5,
             Self::NeverMoves => 0.08,
             _ => 0.25,
         }

@@ -41,8 +41,10 @@ pub enum Invariant {
     SecondIdentitiesAreSpare,
     /// Without a record in DPS, a mapping follows no copy that its device does not use.
     CopiesMoveNothing,
-    /// A twin value is lost only after a warning about twins.
+    /// A twin value is lost only if the operator has accepted that, or after a warning about an evacuation or a group.
     TwinsSurvive,
+    /// A move takes a device whose policy resets twins only in a `Departure`.
+    ResetsAreAccepted,
     /// Each acknowledged twin write and message has reached its device, or is at its hub. `ledger` has the exceptions.
     WritesArrive,
     /// The commands that `migrate status` prints end every migration, and leave no working device that keeps restarting.

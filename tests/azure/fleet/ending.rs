@@ -80,13 +80,13 @@ impl Fleet {
 
     async fn roll_back_all(&mut self) {
         if self.open_migrations().await.is_empty() {
-            self.berth(&format!("migrate create --from {} --to {} --wave 1 --wave rest", HUBS[0], HUBS[1]))
+            self.insist(&format!("migrate create --from {} --to {} --wave 1 --wave rest", HUBS[0], HUBS[1]))
                 .await;
             self.pass(6).await;
         }
         for migration in self.open_migrations().await {
             for verb in ["stage", "start", "status"] {
-                self.berth(&format!("migrate {verb} {}", migration.name)).await;
+                self.insist(&format!("migrate {verb} {}", migration.name)).await;
                 self.pass(6).await;
             }
             for index in 0..DEVICES {
@@ -191,7 +191,7 @@ impl Fleet {
             return;
         };
         *tries.entry(key(command)).or_default() += 1;
-        self.berth(command).await;
+        self.accept_if_refused(command).await;
     }
 
     /// Counts the devices that may become stragglers. A working device that keeps restarting must not.

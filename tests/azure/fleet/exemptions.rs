@@ -34,8 +34,8 @@ enum Exemption {
     Unmapped,
     /// The mapping is disabled. Berth does not redirect such a device, because DPS could enable it.
     Held,
-    /// The operator has had a warning about twins in a move of the device.
-    WarnedOfTwin,
+    /// The operator has accepted the loss of twins, or has evacuated a hub or pointed a group despite a warning.
+    TwinGivenUp,
     /// The reset policy drops the twin at every registration, with or without Berth.
     ResetsTwin,
     /// `berth status` warns that the device's group excludes hubs of its devices.
@@ -87,7 +87,7 @@ fn exemptions(invariant: Invariant) -> &'static [Exemption] {
         Invariant::RetiredDevicesHaveNoHub => &[E::Astray, E::Expected, E::Unmapped],
         Invariant::OldRecordsTakeNothing => &[E::Astray, E::GuessedScope],
         Invariant::RevocationsShow => &[E::Ambiguous, E::AwaitsAdoption],
-        Invariant::TwinsSurvive => &[E::WarnedOfTwin, E::ResetsTwin],
+        Invariant::TwinsSurvive => &[E::TwinGivenUp, E::ResetsTwin],
         Invariant::MigrationsEnd => &[E::Immobile, E::Misfiled, E::AtThirdHub],
         Invariant::RestartsAreAnnounced => &[E::Listed, E::ListedGroup, E::FreeChoice, E::UnrecordedScope],
         Invariant::LostHubIsLeft => &[E::Immobile, E::Held, E::Misfiled],
@@ -96,6 +96,7 @@ fn exemptions(invariant: Invariant) -> &'static [Exemption] {
         | Invariant::MarkersAreReleased
         | Invariant::SecondIdentitiesAreSpare
         | Invariant::CopiesMoveNothing
+        | Invariant::ResetsAreAccepted
         | Invariant::WritesArrive
         | Invariant::NothingRemains
         | Invariant::NothingFails => &[],
@@ -184,7 +185,7 @@ impl Fleet {
             }
             Exemption::Unmapped => mapping.is_none(),
             Exemption::Held => self.stored_status(device).await == MappingStatus::Disabled,
-            Exemption::WarnedOfTwin => device.may_lose_twin,
+            Exemption::TwinGivenUp => device.may_lose_twin,
             Exemption::ResetsTwin => self.has(Trait::Resets),
             Exemption::ListedGroup => device.is_in_group && self.is_group_listed().await,
             Exemption::FreeChoice => {

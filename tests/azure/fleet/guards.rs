@@ -30,7 +30,7 @@ impl Fleet {
         self.wait_for(&format!("migrate members {no} --json"), text).await
     }
 
-    fn count_calls(&self, wanted: &str) -> u64 {
+    pub fn count_calls(&self, wanted: &str) -> u64 {
         self.bed
             .azure
             .calls()

@@ -14,7 +14,7 @@ impl Fleet {
         self.bed.run(serde_json::from_value(command).unwrap()).await;
     }
 
-    async fn refuse(&self, hub: &str, operation: &str) {
+    pub async fn refuse(&self, hub: &str, operation: &str) {
         let fault = json!({ "operation": operation, "host": hub, "status": 403, "message": "no entry", "count": 9_999 });
         self.bed.run(Command::FailNext { fault: serde_json::from_value(fault).unwrap() }).await;
     }
@@ -124,20 +124,21 @@ async fn next_leader_knows_that_the_source_was_readable() {
 }
 
 #[tokio::test]
-async fn move_that_starts_with_a_closed_source_warns_and_proceeds() {
+async fn move_that_starts_with_a_closed_source_needs_consent() {
     let mut fleet = Fleet::start(&[]).await;
     fleet.refuse(A, "hub").await;
     let output = fleet.run(&format!("migrate create m0 --to {B} --automatic")).await;
     assert!(output.contains("could not check"), "{output}");
+    fleet.accept_as_advised("NOT_CHECKED").await;
     fleet.register_until_at(0, B).await;
     fleet.stop().await;
 }
 
 #[tokio::test]
-async fn rollback_that_starts_with_a_closed_origin_proceeds() {
+async fn urgent_rollback_that_starts_with_a_closed_origin_proceeds() {
     let mut fleet = after_handover(&[]).await;
     fleet.refuse(B, "hub").await;
-    fleet.run("migrate rollback 1").await;
+    fleet.run("migrate rollback 1 --now").await;
     fleet.register_until_at(0, A).await;
     fleet.stop().await;
 }

@@ -5,7 +5,8 @@ use std::collections::BTreeSet;
 use berth_azure::IfMatch;
 use berth_azure::hub::{DeviceCapabilities, DeviceStatus, Identity, TwinChange};
 use berth_azure::id::RegistrationId;
-use berth_emulator::MoveCopiesStatus;
+use berth_core::risk::RiskKinds;
+use berth_emulator::{Command, MoveCopiesStatus};
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
@@ -19,7 +20,7 @@ pub const C: &str = HUBS[2];
 
 /// A way in which the move of `m0` from A to B differs from a healthy one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Fact {
+pub enum Fact {
     NoRecord,
     OldTwin,
     Revoked,
@@ -28,6 +29,8 @@ enum Fact {
     Edge,
     Child,
     Module,
+    /// The device sleeps, and has a message.
+    Queue,
 }
 
 /// Returns the risks in the JSON that ends a command's output.
@@ -79,12 +82,12 @@ impl Fleet {
         self.bed.hubs[hub].patch_twin(&device("m0"), &change, &IfMatch::Any).await.unwrap();
     }
 
-    async fn add_old_twin(&self, hub: &str) {
+    pub async fn add_old_twin(&self, hub: &str) {
         self.bed.hubs[hub].put_identity(&Identity::new(device("m0")), &IfMatch::Absent).await.unwrap();
         self.tag(hub, "old").await;
     }
 
-    async fn arrange(&mut self, fact: Fact) {
+    pub async fn arrange(&mut self, fact: Fact) {
         let make_edge = |identity: &mut Identity| {
             identity.capabilities = Some(DeviceCapabilities { iot_edge: true, unknown: Default::default() });
         };
@@ -103,6 +106,13 @@ impl Fleet {
             Fact::Child => {
                 let parent = self.edit_at(A, "m1", make_edge).await;
                 self.edit_at(A, "m0", |child| child.device_scope = parent.device_scope).await;
+            }
+            Fact::Queue => {
+                self.bed.run(Command::Disconnect { hub: A.to_owned(), device: "m0".to_owned() }).await;
+                self.bed
+                    .run(Command::Queue { hub: A.to_owned(), device: "m0".to_owned(), messages: 1 })
+                    .await;
+                self.sleeper = Some("m0");
             }
             Fact::Module => {
                 let body = json!({ "deviceId": "m0", "moduleId": "sensor" }).to_string();
@@ -123,7 +133,7 @@ impl Fleet {
     }
 
     /// Sends JSON to the API, or a form to the console. Returns the body of the response.
-    async fn http(&self, line: &str, body: impl ToString) -> String {
+    pub async fn http(&self, line: &str, body: impl ToString) -> String {
         let host = self.bed.node.endpoint().to_string().replace("http://", "");
         let body = body.to_string();
         let kind = if line.contains("/console/") { "x-www-form-urlencoded" } else { "json" };
@@ -209,12 +219,12 @@ async fn every_entry_point_reports_the_same_risks() {
         let mut fleet = Fleet::start(&[]).await;
         fleet.run(&format!("hub cordon {C}")).await;
         fleet.arrange(fact).await;
-        let spec =
-            json!({ "spec": { "mode": "CUT_OVER", "selector": { "hub": A }, "target": { "hub": B } } });
+        let accept = RiskKinds::ALL;
+        let spec = json!({ "spec": { "mode": "CUT_OVER", "selector": { "hub": A }, "target": { "hub": B }, "accept": accept.names() } });
         let evacuation = json!({ "source": { "hub": A }, "target": { "hub": B } });
         let texts = [
             fleet.run(&format!("migrate plan --from {A} --to {B}")).await,
-            fleet.run(&format!("migrate create --from {A} --to {B} --dry-run")).await,
+            fleet.run(&format!("migrate create --from {A} --to {B} --dry-run --accept {accept}")).await,
             fleet.http("POST /console/new-migration", format!("from=hub:{A}&to=hub:{B}")).await,
             fleet.http(&format!("GET /console/action?do=evacuate&id=hub:{A}&to=hub:{B}"), "").await,
         ];
@@ -232,7 +242,7 @@ async fn every_entry_point_reports_the_same_risks() {
             format!("balance --empty {A} --create --cut-over"),
             "migrate start 2 --dry-run".to_owned(),
         ] {
-            results.push(fleet.run(&format!("{command} --json")).await);
+            results.push(fleet.run(&format!("{command} --json --accept {accept}")).await);
         }
         results.push(fleet.http("POST /v1/migrations/2/start?dry_run=true", "{}").await);
         fleet.run("migrate cancel 2").await;
@@ -254,7 +264,7 @@ async fn every_entry_point_reports_the_same_risks() {
 /// Hands `m0` over to B, in a migration that stays open.
 pub async fn after_handover(traits: &[Trait]) -> Fleet {
     let mut fleet = Fleet::start(traits).await;
-    fleet.run(&format!("migrate create m0 --to {B}")).await;
+    fleet.accept_if_refused(&format!("migrate create m0 --to {B}")).await.unwrap();
     fleet.run("migrate start 1").await;
     fleet.wait_for_call("dps.enrollment.bulk").await;
     assert!(fleet.register(0).await);

@@ -167,7 +167,7 @@ impl Fleet {
 
     /// Runs the command of a step. A refusal is no fault.
     async fn operate(&mut self, line: &str) -> Option<()> {
-        let output = self.berth(line).await;
+        let output = self.insist(line).await;
         self.report.commands += 1;
         self.report.refusals += usize::from(output.is_none());
         output.map(drop)

@@ -18,7 +18,6 @@ use super::answers::GatewayApp;
 use super::case::{DEVICES, HUB_COUNT, Kind, Trait};
 use super::checks::Invariant;
 use super::without_dps::PUMP;
-use super::writes::SHY;
 use crate::bed::{
     AzureBed, DPS, HOOK_SECRET, HUBS, SCOPE, SECOND_DPS, SECOND_SCOPE, device, realistic_emulator,
 };
@@ -36,13 +35,6 @@ pub const APP_CALL: Call = Call {
     kind: berth_client::v1::OperationKind::Method,
     accept_loss: false,
 };
-const TWIN_WARNINGS: [&str; 5] = [
-    "will not carry twins",
-    "will be overwritten",
-    "would overwrite",
-    "without their twins",
-    "for lost twins",
-];
 const JUMPS_MAX: u32 = 2_000;
 
 pub struct Fleet {
@@ -52,8 +44,8 @@ pub struct Fleet {
     pub gateway: Option<GatewayApp>,
     pub writers: Box<Apps>,
     pub ledger: Ledger,
-    /// [`SHY`] does not connect.
-    pub is_dozing: bool,
+    /// The device that does not connect until it registers.
+    pub sleeper: Option<&'static str>,
     traits: Vec<Trait>,
     pub devices: [Device; DEVICES],
     /// The device without DPS.
@@ -86,7 +78,7 @@ pub struct Device {
     pub twin: Option<usize>,
     /// Berth stored its revocation before it was redirected.
     pub must_stay: bool,
-    /// The operator has had a warning about twins in a move of this device.
+    /// The operator has given up the twin in a move of this device.
     pub may_lose_twin: bool,
     /// The device or its mapping has changed without a migration, so only a report or a sweep can find it.
     pub is_astray: bool,
@@ -158,7 +150,7 @@ impl Fleet {
             app: resolver(&bed),
             writers: Box::new(Apps::new(&bed, counts_losses())),
             ledger: Ledger::default(),
-            is_dozing: false,
+            sleeper: None,
             bed,
             traits: traits.to_vec(),
             devices: ["m0", "m1", "m2", "m3"].map(|id| Device {
@@ -327,11 +319,13 @@ impl Fleet {
         if before.is_boxed || before.is_scrapped {
             return false;
         }
-        self.is_dozing &= before.id != SHY;
+        self.sleeper.take_if(|id| *id == before.id);
         self.check_outcomes().await;
         self.absent_mappings[index] = None;
         let mapping = self.stored(before).await;
-        if before.hub.is_none_or(|hub| self.identity(before.id, hub).is_none()) {
+        let snapshot = self.bed.node.directory().newest();
+        let has_identity = before.hub.is_some_and(|hub| self.identity(before.id, hub).is_some());
+        if !has_identity {
             self.devices[index].returned_at = self.bed.clock.now();
         }
         let id = RegistrationId::new(before.id).unwrap();
@@ -376,6 +370,9 @@ impl Fleet {
         if has_moved && (before.redirected_to == after.hub || !self.is_sent_to(mapping, &hub).await) {
             self.devices[index].is_astray = true;
         }
+        if has_identity && before.hub != after.hub {
+            self.check_departure(&snapshot, before, &hub);
+        }
         if was_revoked && before.must_stay && after.hub != before.hub && !self.is_disabled(after) {
             self.violate(Invariant::MovesKeepRevocations, format!("a move has enabled {}", after.id));
         }
@@ -385,7 +382,10 @@ impl Fleet {
     /// Connects each device that its hub admits.
     pub async fn connect_all(&self) {
         for Device { id, hub, .. } in self.all_devices() {
-            let Some(hub) = hub.filter(|_| !(self.is_dozing && id == SHY)) else { continue };
+            let Some(hub) = hub else { continue };
+            if self.sleeper == Some(id) {
+                continue;
+            }
             let _ =
                 self.bed.azure.command(Command::Connect { hub: hub.to_owned(), device: id.to_owned() }).await;
         }
@@ -469,6 +469,11 @@ impl Fleet {
 
     /// Runs a command. Returns its output, or `None` if it was refused.
     pub async fn berth(&mut self, line: &str) -> Option<String> {
+        self.try_berth(line).await.ok()
+    }
+
+    /// Returns the output of a command, as the error if it was refused.
+    pub async fn try_berth(&mut self, line: &str) -> Result<String, String> {
         self.note_revocations().await;
         self.excuse_copies(line);
         let mut forgotten = Vec::new();
@@ -482,8 +487,8 @@ impl Fleet {
         if code != 0 {
             self.log(format!("  exit code {code}: {}", output.lines().last().unwrap_or_default()));
         }
-        if TWIN_WARNINGS.iter().any(|warning| output.contains(warning)) {
-            self.excuse_twins(line).await;
+        if code == 0 {
+            self.excuse_twins(line, &output).await;
         }
         if code == 0
             && line.contains("--source-lost")
@@ -501,26 +506,7 @@ impl Fleet {
         if let Some(hub) = advised.and_then(|rest| HUBS.into_iter().find(|hub| rest.starts_with(hub))) {
             self.point_group(hub).await;
         }
-        (code == 0).then_some(output)
-    }
-
-    /// Notes the devices of the move that a command has warned about. A pointed group takes all its devices along.
-    async fn excuse_twins(&mut self, command: &str) {
-        for index in 0..DEVICES {
-            let device = self.devices[index];
-            let Some(mapping) = self.stored(device).await else { continue };
-            let is_named = command.contains(device.id)
-                || ["--from", "--empty", "evacuate"]
-                    .iter()
-                    .any(|word| command.contains(&format!("{word} {}", mapping.hub)));
-            let is_member = mapping.r#move.is_some_and(|active| {
-                command.contains(&active.migration)
-                    || command.contains(&active.from)
-                    || command.split(' ').any(|word| active.migration == format!("migrations/{word}"))
-            });
-            let is_taken_along = device.is_in_group && self.group_hub.is_some();
-            self.devices[index].may_lose_twin |= is_named || is_member || is_taken_along;
-        }
+        if code == 0 { Ok(output) } else { Err(output) }
     }
 
     pub fn dps(&self, device: Device) -> &dps::Service {

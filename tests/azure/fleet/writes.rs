@@ -67,7 +67,7 @@ impl Fleet {
     async fn doze(&mut self) {
         let shy = self.devices.into_iter().find(|device| device.id == SHY);
         if let Some(hub) = shy.and_then(|device| device.hub).filter(|_| self.has(Trait::Dozes)) {
-            self.is_dozing = true;
+            self.sleeper = Some(SHY);
             let _ = self
                 .bed
                 .azure
@@ -77,7 +77,7 @@ impl Fleet {
     }
 
     pub async fn wake(&mut self) {
-        if std::mem::take(&mut self.is_dozing) {
+        if self.sleeper.take().is_some() {
             self.connect_all().await;
         }
     }

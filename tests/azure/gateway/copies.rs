@@ -87,7 +87,7 @@ async fn enabling_reaches_both_hubs_after_lookups_have_switched() {
     let test = GatewayTest::start().await;
     test.add_connected("a-", A, 1).await;
     create_at(&test, B, ID).await;
-    test.bed.berth(&format!("migrate create {ID} --to {B} --cut-over")).await;
+    test.bed.berth(&format!("migrate create {ID} --to {B} --cut-over --accept TWIN_OVERWRITTEN")).await;
     wait_until("the move advances", async || test.bed.mapping(ID).await.r#move.is_some()).await;
     assert_eq!(set_status(&test.app, "disabled").await.0, 200);
     assert_eq!(statuses(&test).await, ["disabled"; 2]);

@@ -24,7 +24,7 @@ use crate::{KEY, gateway};
 const DEADLINE: Duration = Duration::from_millis(400);
 pub(super) const SEND_TIMEOUT: Duration = Duration::from_secs(5);
 /// Every way in passes these words of the leader on.
-const HELD: &str = "could lose the write";
+const HELD: &str = "could lose the ";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Way {

@@ -7,6 +7,7 @@ use berth_store::machine::Snapshot;
 
 use super::Entry;
 use super::apps::Payload;
+use super::departures::Departure;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Exemption {
@@ -26,10 +27,10 @@ pub enum Exemption {
     OtherTool,
     /// The device has left without a migration, and no check has found that.
     UnfoundLeftover,
-    /// In a rollback, the source still showed a connection that had ended.
+    /// The hub still showed a connection that had ended.
     LateConnected,
-    /// The message was queued at the device's hub, and the device then left. A rollback's source does not count.
-    MovingQueue,
+    /// The device left its queue behind in a [`Departure`]. A rollback's source does not count.
+    Departed,
 }
 
 /// Something that a test does to the writes so far.
@@ -38,6 +39,8 @@ pub enum Event {
     HubLost(String),
     IdentityDeleted(&'static str),
     ScopeChanged(&'static str),
+    /// Without an ID, any device may have left.
+    Left(Option<&'static str>, Departure),
 }
 
 /// Whether a device or its mapping has changed without a migration.
@@ -111,7 +114,7 @@ impl Exemption {
         Self::OtherTool,
         Self::UnfoundLeftover,
         Self::LateConnected,
-        Self::MovingQueue,
+        Self::Departed,
     ];
 
     /// Returns the reason why `hub` may lose the write.
@@ -139,8 +142,16 @@ impl Exemption {
                 has_event(&|event| matches!(event, Event::ScopeChanged(id) if *id == write.device))
             }
             Self::UnfoundLeftover => is_misled && moment.stray == Stray::Unlisted,
-            Self::LateConnected => is_rollback_source && moment.late_hubs.iter().any(|late| late == hub),
-            Self::MovingQueue => is_home && !is_rollback_source && write.payload == Payload::Message,
+            Self::LateConnected => {
+                let needs_connection = is_rollback_source || (is_home && write.payload == Payload::Message);
+                needs_connection && moment.late_hubs.iter().any(|late| late == hub)
+            }
+            Self::Departed => {
+                let has_left = has_event(
+                    &|event| matches!(event, Event::Left(id, _) if id.is_none_or(|id| id == write.device)),
+                );
+                has_left && !is_rollback_source && write.payload == Payload::Message
+            }
         }
     }
 }

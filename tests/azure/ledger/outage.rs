@@ -8,7 +8,7 @@ use berth_tests::emulator::Devices;
 use futures_util::future::join_all;
 
 use super::apps::{Apps, Payload, WAYS};
-use super::{Event, Ledger, Moment, Tally, home};
+use super::{Departure, Event, Ledger, Moment, Tally, home};
 use crate::bed::helpers::{A, B};
 use crate::bed::{AzureBed, realistic_emulator};
 
@@ -45,7 +45,12 @@ impl Outage {
 
         test.bed.set_outage(A, false).await;
         test.bed.berth(&format!("hub uncordon {A}")).await;
-        test.bed.berth(&format!("migrate rollback {} --follow --nudge reprovision", evacuation.name)).await;
+        test.bed
+            .berth(&format!(
+                "migrate rollback {} --follow --nudge reprovision --accept TWIN_OVERWRITTEN",
+                evacuation.name
+            ))
+            .await;
         test.pass(ROLLBACK).await;
         let (phase, end) = (test.bed.first_migration().await.phase(), test.count_calls());
         test.bed.set_throttles(false).await;
@@ -53,6 +58,7 @@ impl Outage {
             .within(240, async || test.bed.first_migration().await.phase() == MigrationPhase::RolledBack)
             .await;
 
+        test.ledger.note(&Event::Left(None, Departure::Evacuation));
         let tally = test.ledger.judge(&test.bed.azure, |device| home(&test.bed.azure, device));
         let calls = |from: [u64; 2], to: [u64; 2]| {
             format!("{} twin reads and {} DPS calls", to[0] - from[0], to[1] - from[1])

@@ -153,7 +153,7 @@ async fn bulk_and_single_writes_change_only_the_hub() {
         expected["iotHubs"] = json!([B_DEVICE]);
         let before = test.calls(operation);
         if operation == "dps.enrollment.bulk" {
-            test.start_handover(v1::MigrationSpec::default()).await;
+            test.start_handover_accepting(&["TWIN_NOT_CARRIED"]).await;
             test.wait_for_enrollments(B_DEVICE).await;
         } else {
             let bed = &test.bed;

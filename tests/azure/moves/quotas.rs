@@ -104,9 +104,9 @@ impl MigrationTest {
         self.count("dps.") + self.count("hub.identity.get") + self.count("hub.twin.get")
     }
 
-    /// Omits the twin read that checks each member before its move.
+    /// Omits the twin reads that check each member at its two hubs.
     fn calls_per_device(&self, before: f64) -> f64 {
-        (self.costly_calls() - before) / f64::from(DEVICES) - 1.0
+        (self.costly_calls() - before) / f64::from(DEVICES) - 2.0
     }
 
     async fn wake(&self, id: &str) {
@@ -150,7 +150,7 @@ async fn sleeping_devices_cost_a_small_share_and_no_copy_confirms_a_move() {
     for id in ids("unit-", 30) {
         test.bed.hubs[B].put_identity(&Identity::new(device(&id)), &IfMatch::Absent).await.unwrap();
     }
-    test.start_move("").await;
+    test.start_handover_accepting(&["TWIN_OVERWRITTEN"]).await;
     test.step_until_instructed().await;
     let before = test.costly_calls();
     let budget = test.pass(120).await * BUDGET_PER_MINUTE;

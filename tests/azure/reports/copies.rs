@@ -164,7 +164,7 @@ async fn printed_command_maps_a_member_that_has_fallen_back() {
     let bed = with_copy().await;
     bed.delete_record(UNIT).await;
     bed.connect(UNIT, B).await;
-    bed.berth(&format!("migrate create {UNIT} --to {B}")).await;
+    bed.berth(&format!("migrate create {UNIT} --to {B} --accept TWIN_NOT_CARRIED")).await;
     bed.berth("migrate start 1").await;
     bed.await_status("1 of 1 confirmed").await;
 

@@ -60,7 +60,7 @@ async fn handover_follows_a_device_that_does_not_use_its_enrollment() {
     let devices = Vec::from_iter(ids("unit-", 1));
     bed.delete_record(&devices[0]).await;
     bed.create_identities(&devices, B).await;
-    bed.berth(&format!("migrate create --from {A} --to {B} --automatic")).await;
+    bed.berth(&format!("migrate create --from {A} --to {B} --automatic --accept TWIN_NOT_CARRIED")).await;
     bed.await_instructed(1).await;
     bed.pass_minutes(1, 5).await;
     assert_eq!(bed.mapping(&devices[0]).await.hub, A);

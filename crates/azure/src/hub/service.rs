@@ -56,6 +56,14 @@ impl Service {
             .json_checked("an identity", |returned: &Identity| check_id(id, &returned.device_id))
     }
 
+    /// Counts the modules of a device in the registry.
+    pub async fn count_modules(&self, id: &DeviceId) -> Result<usize, AzureError> {
+        let path = path(&["devices", id.as_str(), "modules"], API_VERSION);
+        let response =
+            self.host_client.send(Request::get("list modules", ResourceKind::Device, path)).await?;
+        Ok(response.json::<Vec<serde::de::IgnoredAny>>("a list of modules")?.len())
+    }
+
     /// Creates or replaces an identity.
     ///
     /// A failed precondition returns [`AzureError::Conflict`] if the identity exists,

@@ -50,7 +50,7 @@ impl MemberCheck {
         let lasting = hold.kinds & self.guard.hop.losses();
         let reason = match (lasting.iter().next(), of_hub) {
             (Some(kind), _) => reasons::loss(kind),
-            (None, Some(reason)) => reason,
+            (None, Some(reason)) => reasons::with_failure(reason, self.unread.as_ref()),
             (None, None) if hold.kinds.has(RiskKind::QueuedMessages) => QUEUE_NOT_EMPTY,
             (None, None) => self.unread.clone().unwrap_or(reasons::IDENTITY_UNREAD),
         };

@@ -139,6 +139,14 @@ pub(super) fn loss(kind: RiskKind) -> Hindrance {
     Hindrance::new(kind.name(), summary)
 }
 
+/// Adds Azure's answer to the reason of a hub that counts as down.
+pub(super) fn with_failure(reason: Hindrance, unread: Option<&Hindrance>) -> Hindrance {
+    match unread.and_then(|unread| unread.detail.as_ref()) {
+        Some(failure) => reason.because(failure),
+        None => reason,
+    }
+}
+
 pub(super) fn until_accepted(reason: Hindrance, no: MigrationNo, kinds: RiskKinds) -> Hindrance {
     let mut detail = reason.detail.as_ref().map(|detail| format!("{detail}; ")).unwrap_or_default();
     detail += &format!("it waits until that changes, or until you run `{}`", accept_command(no, kinds));

@@ -57,6 +57,15 @@ pub trait AzureApi: Send + Sync + 'static {
     }
 
     /// Returns `None` if the hub does not find the device.
+    fn count_modules<'a>(
+        &'a self,
+        hub: &'a HubName,
+        device: &'a id::DeviceId,
+    ) -> AzureApiFuture<'a, Option<usize>> {
+        Box::pin(async move { unless_missing(self.hub_service(hub).await?.count_modules(device).await) })
+    }
+
+    /// Returns `None` if the hub does not find the device.
     fn twin<'a>(&'a self, hub: &'a HubName, device: &'a id::DeviceId) -> AzureApiFuture<'a, Option<Twin>> {
         Box::pin(async move { unless_missing(self.hub_service(hub).await?.twin(device).await) })
     }

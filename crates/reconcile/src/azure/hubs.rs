@@ -20,6 +20,7 @@ use crate::node::budget::{BudgetKey, Rate, millis};
 use crate::outcome::{FailureCause, HubRefusal, QueryError, QueryResult};
 
 const GET_IDENTITY: &str = "get identity";
+const LIST_MODULES: &str = "list modules";
 const GET_TWIN: &str = "get twin";
 const QUERY: &str = "query devices";
 const NUDGE: &str = "nudge device";
@@ -104,6 +105,15 @@ impl Azure {
             self.markers.add(hub.no, device);
         }
         Ok(found)
+    }
+
+    pub(crate) async fn has_modules_in_registry(&self, hub: &Hub, device: &DeviceId) -> QueryResult<bool> {
+        let id = azure_id(device)?;
+        let gate = self.registry_gate(hub).with_report_share(LIST_MODULES, 1, Priority::Spare)?;
+        let count = gate
+            .call(LIST_MODULES, Priority::Spare, || self.access.api.count_modules(&hub.name, &id))
+            .await?;
+        Ok(count.is_some_and(|count| count > 0))
     }
 
     /// Reads the status of an identity in the registry.

@@ -43,6 +43,8 @@ async fn start_migration(bed: &AzureBed, mode: v1::MigrationMode, from: &str, to
         population: Some(v1::migration_spec::Population::Selector(selector)),
         target: Some(v1::MigrationPlace { place: Some(v1::migration_place::Place::Hub(to.to_owned())) }),
         automatic: true,
+        // The devices sleep, so that their messages stay in the queues.
+        accept: vec!["QUEUED_MESSAGES".to_owned()],
         ..Default::default()
     };
     let request = v1::CreateMigrationRequest { spec: Some(spec), ..Default::default() };

@@ -282,7 +282,7 @@ async fn edge_guard_holds_each_device_that_a_move_would_harm() {
     for no in 0..4 {
         etags.push(test.identity(0, no).await.etag);
     }
-    test.start_handover(v1::MigrationSpec::default()).await;
+    test.start_handover_accepting(&["IOT_EDGE", "IOT_EDGE_CHILD"]).await;
     test.set_nudge(Some(disconnect(10))).await;
     for (no, reason) in
         (0..).zip(["IoT Edge children", "IoT Edge parent", "no deployment sets", "destination lacks"])
@@ -306,7 +306,7 @@ async fn edge_guard_finds_child_from_a_bulk_call() {
     let scope = test.identity(0, 0).await.device_scope.unwrap();
     let items = json!([{ "id": "leaf", "importMode": "create", "deviceScope": scope }]);
     assert_eq!(call(&test.bed.hubs[HUBS[0]], "POST /devices", items).await.0, 200);
-    test.start_handover(v1::MigrationSpec::default()).await;
+    test.start_handover_accepting(&["IOT_EDGE"]).await;
     test.set_nudge(Some(disconnect(10))).await;
     assert_eq!(test.wait_for_reason("IoT Edge children").await, sim(0));
     test.bed.stop().await;
@@ -323,7 +323,7 @@ async fn edge_guard_queries_children_of_device_with_a_quote_in_its_id() {
         MigrationTest::new(AzureBed::real_time(emulator().devices(fleet).edit(edit), QUOTA_FACTOR).await);
     test.wait_for_connected(0, 1).await;
     test.bed.assign("o'hara-", HUBS[0], 1).await;
-    test.start_handover(v1::MigrationSpec::default()).await;
+    test.start_handover_accepting(&["IOT_EDGE"]).await;
     test.set_nudge(Some(disconnect(10))).await;
     // This reason comes after the query for children.
     assert_eq!(test.wait_for_reason("no deployment sets").await, "o'hara-000000");
@@ -333,7 +333,7 @@ async fn edge_guard_queries_children_of_device_with_a_quote_in_its_id() {
 #[tokio::test(flavor = "multi_thread")]
 async fn failed_guard_read_holds_the_device() {
     let mut test = MigrationTest::stubborn_fleet(1, |config| config.fleets[0].iot_edge = true).await;
-    test.start_handover(v1::MigrationSpec::default()).await;
+    test.start_handover_accepting(&["IOT_EDGE"]).await;
     // The check before the write reads a twin too.
     eventually(|| async { (test.calls("dps.enrollment.bulk") > 0).then_some(()) }).await.unwrap();
     test.bed.run(fail("hub.twin.get", 500, None, 10)).await;

@@ -82,7 +82,14 @@ impl HubHealth {
             let snapshot = self.term.directory.newest();
             let hub = snapshot.topology().hub(hubs.0).ok_or_else(QueryError::superseded)?;
             let migration = migration_of(&snapshot, device).ok_or_else(QueryError::superseded)?;
-            match self.modules.has_modules(&self.term, hub, migration, device, next).await {
+            let has_modules = match self.modules.has_modules(&self.term, hub, migration, device, next).await {
+                // A hub that has spent its daily messages refuses queries, and its devices must still be able to leave.
+                Err(error) if error.cause.is_closed_hub() => {
+                    self.term.azure.has_modules_in_registry(hub, device).await
+                }
+                answer => answer,
+            };
+            match has_modules {
                 Ok(has_modules) => readings.belongings.has_modules = has_modules,
                 Err(error) => readings.unread = readings.unread.or(self.excuse(device, hub, error)?),
             }

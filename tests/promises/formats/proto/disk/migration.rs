@@ -8,6 +8,7 @@ use berth_core::migration::{
     TrafficProfile, TrafficStage, TrafficState, TrafficStep, TrafficUpdate, WAVES_MAX, WEIGHT_MAX, WaveSize,
     WaveState,
 };
+use berth_core::risk::RiskKinds;
 use berth_core::{
     ArmName, BATCH_DEVICES_MAX, ChunkNo, Command, DeviceId, Epoch, EvidenceSource, HubName, HubNo,
     LABELS_MAX, Labels, MemberEvent, MemberUpdate, MigrationAction, MigrationNo, MigrationStep, Proposal,
@@ -186,7 +187,7 @@ pub(super) fn spec() -> impl Strategy<Value = MigrationSpec> {
                     ramp,
                     planned: overcommits.then_some(Members { members: 300, digest: u64::MAX }),
                     is_source_lost: cordons_source,
-                    accepted: Default::default(),
+                    accepted: if is_automatic { RiskKinds::LOSSES } else { RiskKinds::NONE },
                 }
             },
         )
@@ -231,6 +232,8 @@ fn migration_action() -> impl Strategy<Value = MigrationAction> {
         3 => prop_oneof![
             nudge().prop_map(MigrationAction::SetNudge),
             trial().prop_map(MigrationAction::Trial),
+            select(vec![RiskKinds::DELAYS, RiskKinds::ALL])
+                .prop_map(|kinds| MigrationAction::Accepting(kinds, Box::new(MigrationAction::Resume))),
             prop::sample::select(largest_memos()).prop_map(MigrationAction::Remember),
             any::<u32>().prop_map(|hub| MigrationAction::RecordUnreadable(vec![HubNo(hub)])),
             (any::<(bool, bool)>(), nudge())
@@ -301,7 +304,8 @@ fn head() -> impl Strategy<Value = MigrationHead> {
                     trial,
                     unreadable_hubs: at_once.then(|| vec![HubNo(no); usize::from(released % 3)]),
                     next_history_key: next_change,
-                    accepted: Default::default(),
+                    accepted: [None, Some(RiskKinds::NONE), Some(RiskKinds::OUTAGES)]
+                        [next_change as usize % 3],
                 }
             },
         )
@@ -445,7 +449,7 @@ fn largest_valid_records_fit_in_a_row() {
             ramp: Ramp::default(),
             planned: Some(Members { members: u64::MAX, digest: u64::MAX }),
             is_source_lost: true,
-            accepted: Default::default(),
+            accepted: RiskKinds::ALL,
         };
         let bytes = encode_migration_spec(&spec);
         assert!(bytes.len() <= ROW_VALUE_BYTES_MAX, "a specification of {} bytes", bytes.len());
@@ -475,7 +479,7 @@ fn largest_valid_records_fit_in_a_row() {
             trial: Some(Trial::Running { device: "d".repeat(128).parse().unwrap(), to: HubNo(u32::MAX) }),
             unreadable_hubs: Some(vec![HubNo(u32::MAX); berth_core::migration::UNREADABLE_HUBS_MAX]),
             next_history_key: u32::MAX,
-            accepted: Default::default(),
+            accepted: Some(RiskKinds::ALL),
         };
         let bytes = encode_migration_head(&head);
         assert!(bytes.len() <= ROW_VALUE_BYTES_MAX, "a head of {} bytes", bytes.len());
