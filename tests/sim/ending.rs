@@ -48,7 +48,7 @@ impl Sim {
         let reachable = self.check_end_state(&migrations);
         self.check_answers(&reachable);
         self.check_lookups(&reachable);
-        self.check_writes(steps);
+        self.check_writes(steps, &migrations);
         self.check_replicas();
         self.check_watcher(&migrations);
     }
@@ -96,10 +96,30 @@ impl Sim {
                 self.restart_devices_without_record(migration, &awaited);
                 self.end_rollback_without_sleepers(migration);
                 let is_ready = awaited.is_empty();
+                if !is_ready {
+                    self.accept_risks(migration);
+                }
                 self.call(OPERATOR, help(self.operator.clone(), migration.clone(), is_ready, has_evacuation));
             }
             self.pass(POLL_INTERVAL);
         }
+    }
+
+    /// Accepts the risks for which the leader says that a migration is blocked.
+    fn accept_risks(&mut self, migration: &v1::Migration) {
+        let (operator, name) = (self.operator.clone(), migration.name.clone());
+        let accept = async move {
+            let request = v1::GetObservationsRequest { migration: name.clone(), ..Default::default() };
+            let accept = operator.observations(request).await.ok()?.blocker?.accept;
+            if accept.is_empty() {
+                return None;
+            }
+            let request = v1::ResumeMigrationRequest { name, accept: accept.clone(), ..Default::default() };
+            let _refused = operator.resume_migration(request).await;
+            Some(accept)
+        };
+        let Some(kinds) = self.call(OPERATOR, accept) else { return };
+        self.record.log(format!("the operator accepts {kinds:?} in {}", migration.name));
     }
 
     /// A leader disconnects devices that use a webhook only after DPS has called its hook, so each new leader needs this.

@@ -3,7 +3,7 @@
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use berth_client::{Client, Options, Resolver, ResolverOptions};
+use berth_client::{Client, Options, Resolver, ResolverOptions, v1};
 use berth_host::random_range;
 use berth_server::run::Node;
 use berth_tests::azure::Azure;
@@ -99,13 +99,19 @@ impl Sim {
     }
 
     /// The devices register by themselves, so a departure excuses the queues of the whole case.
-    pub fn check_writes(&mut self, steps: &[Step]) {
+    pub fn check_writes(&mut self, steps: &[Step], migrations: &[v1::Migration]) {
         let departures = steps.iter().filter_map(|step| match step.kind {
             Kind::Evacuate | Kind::LoseHub => Some(Departure::Evacuation),
             Kind::RollBack if step.object == 1 => Some(Departure::UrgentRollback),
             _ => None,
         });
-        for departure in departures.chain(self.group_to_point().map(|_| Departure::PointedGroup)) {
+        let mut departures = Vec::from_iter(departures);
+        departures.extend(self.group_to_point().map(|_| Departure::PointedGroup));
+        let mut accepted = migrations.iter().flat_map(|migration| &migration.spec.as_ref().unwrap().accept);
+        if accepted.any(|kind| kind == "QUEUED_MESSAGES" || kind == "NOT_CHECKED") {
+            departures.push(Departure::Accepted);
+        }
+        for departure in departures {
             self.ledger.note(&Event::Left(None, departure));
         }
         let azure = self.azure.running();

@@ -159,6 +159,13 @@ impl Fleet {
     /// Runs the printed command that was tried least often in the migration's current state.
     async fn follow_advice(&mut self, migration: &v1::Migration, tries: &mut BTreeMap<String, usize>) {
         let output = self.berth(&format!("migrate status {}", migration.name)).await.unwrap();
+        if let Some(consent) = output
+            .split('`')
+            .find(|part| part.starts_with("berth migrate resume") && part.contains("--accept"))
+        {
+            self.berth(&without_flags(consent)).await;
+            return;
+        }
         let mut commands = printed_commands(&output);
         if !output.contains("--stragglers") {
             // Before the first arrival, only a refused completion names that option.

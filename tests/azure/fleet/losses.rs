@@ -58,8 +58,14 @@ impl Fleet {
         }
     }
 
-    /// Judges a device that has just left its identity for `hub`. `snapshot` precedes its registration.
+    /// Judges a device with an identity that has just registered at `hub`. `snapshot` precedes that registration.
     pub fn check_departure(&mut self, snapshot: &Snapshot, device: Device, hub: &str) {
+        if device.hub == Some(hub) {
+            if self.has(Trait::Resets) {
+                self.ledger.note(&Event::Left(Some(device.id), Departure::Reset));
+            }
+            return;
+        }
         let excuse = |loss| match device.redirected_to {
             _ if device.is_in_group && self.group_hub.is_some() => Some(Departure::PointedGroup),
             Some(chosen) if chosen == hub => Some(Departure::Unannounced),

@@ -134,7 +134,10 @@ impl Fleet {
 
     /// Sends JSON to the API, or a form to the console. Returns the body of the response.
     pub async fn http(&self, line: &str, body: impl ToString) -> String {
-        let host = self.bed.node.endpoint().to_string().replace("http://", "");
+        let host = match line {
+            "GET /metrics" => self.bed.node.addresses().http.to_string(),
+            _ => self.bed.node.endpoint().to_string().replace("http://", ""),
+        };
         let body = body.to_string();
         let kind = if line.contains("/console/") { "x-www-form-urlencoded" } else { "json" };
         let request = format!(

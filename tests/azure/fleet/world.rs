@@ -370,7 +370,7 @@ impl Fleet {
         if has_moved && (before.redirected_to == after.hub || !self.is_sent_to(mapping, &hub).await) {
             self.devices[index].is_astray = true;
         }
-        if has_identity && before.hub != after.hub {
+        if has_identity {
             self.check_departure(&snapshot, before, &hub);
         }
         if was_revoked && before.must_stay && after.hub != before.hub && !self.is_disabled(after) {

@@ -14,6 +14,8 @@ pub enum Departure {
     UrgentRollback,
     /// No open migration has sent the device there. That includes stragglers.
     Unannounced,
+    /// Opt-in: the reset policy empties the queue even if the device stays at its hub.
+    Reset,
     /// Inherent: Berth cannot hold the devices of a pointed group.
     PointedGroup,
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use berth_core::doubt::Doubt;
 use berth_core::migration::accept_command;
-use berth_core::reconcile::{DRIFT_TTL_MS, Evidence, HubFact, Source, VerifyTrigger};
+use berth_core::reconcile::{DRIFT_TTL_MS, Evidence, HubFact, ObservedIdentity, Source, VerifyTrigger};
 use berth_core::risk::RiskKind;
 use berth_core::{DeviceId, Epoch, Hub, HubNo, Mapping, Timestamp};
 use berth_io::shell;
@@ -148,8 +148,9 @@ impl Verifier {
         // DPS has probably just created this identity. A hub can show its first activity five minutes late, or never.
         let has_appeared = (last.has_twin, check.has_twin) == (Some(false), Some(true));
         let now_ms = self.term.clock.now_ms();
+        let is_sleeper = matches!(last.doubt, Doubt::Leaving { .. }) && check.has_twin != Some(false);
         if !check.passes
-            && !matches!(last.doubt, Doubt::Leaving { .. })
+            && !is_sleeper
             && (has_appeared || now_ms >= last.next_dps_ms)
             && let Some(finding) = self.poll_for_write(device, mapping.epoch).await
         {
@@ -188,9 +189,17 @@ impl Verifier {
                     && fact.is_connected()
                     && self.is_absent_from(target, device).await
             }
-            // A hub without the identity refuses the message, and the app's report then finds the device. If the hub is
-            // closed to Berth, nothing could end a hold.
-            Doubt::Leaving { .. } => fact.is_connected() || matches!(fact, HubFact::Lacks | HubFact::Exempt),
+            Doubt::Leaving { migration, .. } => match fact {
+                // The hub refuses the message, and the app's report then finds the device. But a hub can hide the twin of
+                // a device that Berth has disconnected, and would queue its message.
+                HubFact::Lacks => {
+                    let snapshot = self.term.directory.newest();
+                    snapshot.migrations().get(migration).is_none_or(|found| found.head.trial.is_none())
+                }
+                // The hub is closed to Berth, so nothing could end a hold.
+                HubFact::Exempt => true,
+                _ => fact.is_connected() && fact.identity() == ObservedIdentity::Enabled,
+            },
             // The write passes because the mark ends.
             Doubt::Marked(_) => {
                 let mut evidence = Evidence::default();
