@@ -145,6 +145,11 @@ async fn format_11_keeps_its_marks() {
     node.shutdown().await;
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn format_11_keeps_its_consent() {
+    compare_with_history("11-consent").await;
+}
+
 /// No listing counts retired members.
 #[tokio::test(flavor = "multi_thread")]
 async fn format_9_keeps_its_retired_members() {
