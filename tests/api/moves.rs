@@ -471,7 +471,9 @@ async fn invalid_requests_change_nothing() {
 #[tokio::test(flavor = "multi_thread")]
 async fn blocked_automatic_migration_pauses_with_reason() {
     let mut test = MigrationNode::start(3).await;
-    test.create(v1::MigrationSpec { automatic: true, ..listed_cut_over() }).await;
+    // Otherwise the leader would wait for the target, and not try the start.
+    let accept = vec!["DESTINATION_DOWN".to_owned()];
+    test.create(v1::MigrationSpec { automatic: true, accept, ..listed_cut_over() }).await;
     let start = v1::StageMigrationStart { name: "migrations/1".to_owned(), ..Default::default() };
     test.stage(start, ids("d", 0..3)).await;
     let set = async |test: &mut MigrationNode, state: v1::AcceptState| {

@@ -31,16 +31,14 @@
 //! | Module | Purpose |
 //! |---|---|
 //! | `members`, `stage` | Read and commit members, and add them to a migration |
-//! | `status` | Why members wait, which quota limits them, whether a rollback is idle, and whether the move is blocked |
+//! | `status` | Why members wait, which quota limits them, and whether a rollback is idle |
 //! | `groups` | Counts the devices of enrollment groups, and tells the operator how to point them |
 //! | `member` | Performs the reads that the state machine requests |
 //! | `split_groups` | Finds the enrollment groups that will undo a move |
 //! | `nudge` | Asks a device to register again. A disconnect leaves a marker in the identity, so any leader can release it. |
 //! | `arrivals` | Follows uninstructed members, stragglers and members without DPS, and checks that canaries connect |
 //! | `omitted` | Counts the devices that the move of a hub or a tenant has omitted |
-//! | `survey` | Finds the risks of a planned move |
-//! | `moves` | Builds the parts above for one term |
-//! | `switches` | Checks the target and DPS before a cut-over switches a wave |
+//! | `moves`, `survey`, `switches`, `verdict` | `moves` builds the parts above for one term. The others use them to find the risks of a plan, to check the target and DPS before a cut-over switches a wave, and to decide whether a move is blocked. |
 //! | `traffic` | Switches Traffic Manager endpoints |
 //! | `driver`, `worker` | Advance each migration through its phases, and move its members |
 //! | `migrator` | The entry point |
@@ -90,11 +88,13 @@ mod status;
 mod survey;
 mod switches;
 mod traffic;
+mod verdict;
 mod worker;
 
 pub use groups::pointing::name_groups;
 pub use members::chunk_members;
 pub use migrator::{Migrator, MoveProblems};
 pub use stage::{Stager, StagingError, StagingOrder};
-pub use status::verdict::Verdict;
+pub use survey::sample::sample_members;
 pub use traffic::arm::ArmClient;
+pub use verdict::Verdict;

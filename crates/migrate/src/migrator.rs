@@ -28,10 +28,10 @@ use crate::omitted::left_behind::left_behind;
 use crate::split_groups;
 use crate::status::arrivals::ArrivalHistory;
 use crate::status::idle_rollback::ROLLBACK_IDLE_AFTER;
-use crate::status::verdict::Verdict;
 use crate::survey::survey_move;
 use crate::traffic::TrafficSwitcher;
 use crate::traffic::arm::ArmClient;
+use crate::verdict::Verdict;
 use crate::worker::move_members;
 
 pub struct Migrator {

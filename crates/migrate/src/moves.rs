@@ -19,9 +19,9 @@ use crate::status::holds::Holds;
 use crate::status::idle_rollback::IdleRollbacks;
 use crate::status::quota_waits::QuotaWaits;
 use crate::status::reasons::Reasons;
-use crate::status::verdict::Samples;
 use crate::survey::twins::PlanQueries;
 use crate::switches::Switches;
+use crate::verdict::Samples;
 
 pub struct Moves {
     pub leader: Arc<Leader>,

@@ -4,8 +4,8 @@
 
 mod dps;
 mod group_advice;
-
 mod group_counts;
+pub mod sample;
 pub mod twins;
 mod unmoved;
 

@@ -312,3 +312,30 @@ async fn registry_shows_the_modules_of_a_hub_that_refuses_queries() {
     fleet.expect_to_stay(A).await;
     fleet.stop().await;
 }
+
+/// Starts the move of a group that needs pointing, with a revoked `m0`. Expects no command in any status.
+async fn expect_no_command(flags: &str, restarts: bool) {
+    let mut fleet = Fleet::with(&[Trait::Group, Trait::NoHook], Fact::Revoked).await;
+    fleet.bed.berth(&format!("migrate create m1 m0 --to {B} --automatic {flags}")).await;
+    if restarts {
+        fleet.bed.await_status("--accept REVOKED").await;
+        fleet = Box::pin(fleet.restart()).await;
+    }
+    for _ in 0..60 {
+        fleet.pass(1).await;
+        let status = fleet.bed.berth("migrate status 1").await + &fleet.bed.berth("migrate members 1").await;
+        assert!(!status.contains("--iot-hubs"), "{status}");
+    }
+    fleet.bed.await_status("--accept REVOKED").await;
+    fleet.stop().await;
+}
+
+#[tokio::test]
+async fn command_stays_withheld_while_a_revocation_is_stored() {
+    expect_no_command("", false).await;
+}
+
+#[tokio::test]
+async fn next_leader_withholds_the_command_for_a_later_wave() {
+    expect_no_command("--wave 1 --wave rest", true).await;
+}

@@ -8,6 +8,7 @@ use berth_azure::{AzureError, IfMatch};
 use berth_client::v1;
 use berth_core::HubName;
 use berth_core::member_check::Hindrance;
+use berth_core::risk::RiskKind;
 use berth_json::migration::number;
 use berth_ops::read;
 use serde_json::Value;
@@ -168,6 +169,8 @@ impl Drill {
             target: Some(v1::MigrationPlace {
                 place: Some(v1::migration_place::Place::Hub(self.args.to.to_string())),
             }),
+            // The target's tier may have no twins, which must not hold the drill's own device.
+            accept: vec![RiskKind::TwinNotCarried.name().to_owned()],
             ..Default::default()
         });
         let display_name = self.name.clone();

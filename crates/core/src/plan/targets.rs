@@ -193,7 +193,9 @@ mod tests {
                 is_automatic: false,
                 ramp: Ramp::default(),
                 planned: None,
-                is_source_lost: false,accepted: Default::default()};
+                is_source_lost: false,
+                accepted: Default::default(),
+            };
             let (topology, mut targets) = (&model.topology, Targets::new(&model, spec));
             for (hub, reserved_at, devices) in steps {
                 let source = MemberSource { hub: HubNo(hub), scope: None, reserved_at: reserved_at.map(HubNo), is_retired: false };

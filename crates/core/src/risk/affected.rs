@@ -135,7 +135,7 @@ impl Affected {
                 if self.devices == 1 { "identity" } else { "identities" }
             ),
             RiskKind::Modules => format!(
-                "module identities and module twins do not move; save them first, and create them again at {destinations}"
+                "module identities and module twins do not move; save them first, and create them again at {destinations} after the move"
             ),
             RiskKind::QueuedMessages => "some of those devices are disconnected, so pause their senders".to_owned(),
             RiskKind::LeftBehind => format!(

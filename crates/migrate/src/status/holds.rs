@@ -2,7 +2,7 @@
 //!
 //! A plan's findings count too. A group's command could otherwise be printed before the leader has checked those members.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use berth_core::member_check::{GROUP_ELSEWHERE, HOLD_PATIENCE, Hindrance, Hold, 
 use berth_core::migration::{Migration, accept_command};
 use berth_core::reconcile::DPS_LAG_MS;
 use berth_core::risk::{Affected, RiskKind, RiskKinds};
-use berth_core::{DeviceId, Epoch, HubNo, MigrationNo, counted};
+use berth_core::{DeviceId, Epoch, HubNo, MigrationNo, Status, counted};
 use berth_reconcile::Term;
 use berth_store::machine::Snapshot;
 use parking_lot::Mutex;
@@ -35,6 +35,8 @@ struct State {
     checked: BTreeMap<MigrationNo, BTreeMap<DeviceId, Entry>>,
     /// The devices in which a plan has found a risk, each with its destination. A check replaces the entry.
     sampled: BTreeMap<DeviceId, (HubNo, RiskKinds)>,
+    /// The migrations whose plan only an earlier leader has seen.
+    unsampled: BTreeSet<MigrationNo>,
     /// Each with its monotonic time.
     summaries: BTreeMap<MigrationNo, (Duration, Arc<HeldMembers>)>,
 }
@@ -55,11 +57,15 @@ pub struct HeldMembers {
     pub lasting: u64,
     /// The risks, also of members that are not checked yet, that keep Berth from printing a group's command.
     pub withholding: BTreeMap<RiskKind, Affected>,
+    /// This leader has yet to repeat the migration's plan.
+    pub is_unsampled: bool,
 }
 
 impl Holds {
     pub fn new(term: Arc<Term>) -> Self {
-        Self { term, state: Mutex::default() }
+        let unsampled =
+            term.directory.newest().migrations().open().map(|migration| migration.head.no).collect();
+        Self { term, state: Mutex::new(State { unsampled, ..State::default() }) }
     }
 
     /// Records the end of a member's check.
@@ -97,6 +103,10 @@ impl Holds {
             }
             sampled.insert(device.clone(), (destination, kinds));
         }
+    }
+
+    pub fn set_resampled(&self, no: MigrationNo) {
+        self.state.lock().unsampled.remove(&no);
     }
 
     /// Drops the entries of the migrations that have ended.
@@ -140,11 +150,16 @@ impl State {
         let mut held = HeldMembers::default();
         let Some(guarded) = migration.guarded() else { return held };
         let no = migration.head.no;
+        held.is_unsampled = self.unsampled.contains(&no) && !(guarded & RiskKinds::WITHHOLDING).is_empty();
         let entries = self.checked.entry(no).or_default();
         entries.retain(|device, entry| {
-            let mapping =
-                snapshot.device(device).ok().flatten().filter(|mapping| mapping.epoch == entry.epoch);
-            let state = mapping.and_then(|mapping| MoveState::pending(snapshot.migrations(), &mapping));
+            let Ok(Some(mapping)) = snapshot.device(device) else { return false };
+            // Storing a revocation changes the epoch. A group's command would be printed until the next check.
+            let is_revoked = entry.hold.kinds.has(RiskKind::Revoked) && mapping.status == Status::Disabled;
+            if mapping.epoch != entry.epoch && !is_revoked {
+                return false;
+            }
+            let state = MoveState::pending(snapshot.migrations(), &mapping);
             state.is_some_and(|state| state.migration == no && !state.is_retired)
         });
         for (device, Entry { hold, since, .. }) in entries {
@@ -181,6 +196,9 @@ fn add(by_kind: &mut BTreeMap<RiskKind, Affected>, kinds: RiskKinds, device: &De
 impl HeldMembers {
     /// Says why Berth prints no command for a group. Returns `None` if nothing withholds it.
     pub fn withheld(&self, no: MigrationNo) -> Option<String> {
+        if self.withholding.is_empty() && self.is_unsampled {
+            return Some("the leader has changed, and shows the command in a few seconds, after a check of the members".to_owned());
+        }
         (!self.withholding.is_empty()).then(|| {
             format!(
                 "Berth withholds the command, because a pointed group would also move devices that have {}; remove the \

@@ -12,9 +12,9 @@ use berth_reconcile::missing_dps_reason;
 use berth_store::machine::Snapshot;
 use parking_lot::Mutex;
 
-use super::holds::{HeldMembers, describe};
 use crate::members::{MemberRow, member_rows};
 use crate::moves::Moves;
+use crate::status::holds::{HeldMembers, describe};
 
 /// The number of pending members that decide whether most are blocked.
 const SAMPLE_SIZE: u64 = 1_000;
@@ -64,7 +64,7 @@ impl Moves {
         Some(blocker)
     }
 
-    /// Keeps the gauge of blocked migrations current. Never returns.
+    /// Keeps the gauge of blocked migrations current, and repeats the plans that a group's command needs. Never returns.
     pub async fn count_blocked(&self) {
         let term = &self.leader.term;
         loop {
@@ -73,6 +73,11 @@ impl Moves {
             self.holds.forget_ended(&snapshot);
             let mut blocked = 0;
             for migration in snapshot.migrations().open() {
+                if self.holds.of(migration.head.no).is_unsampled
+                    && self.group_blocker(&snapshot, migration).await.is_some()
+                {
+                    self.resample(&snapshot, migration).await;
+                }
                 blocked += u64::from(self.verdict(&snapshot, migration).await.blocker.is_some());
             }
             *self.blocked_count.lock() = blocked;
