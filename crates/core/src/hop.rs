@@ -26,7 +26,7 @@ pub struct Hop {
     pub belongings: Belongings,
 }
 
-/// What a device has at its origin, and DPS does not move.
+/// The data at a device's origin that DPS does not move.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Belongings {
     pub is_edge: bool,

@@ -312,7 +312,6 @@ pub const BATCH_LOOKUP_WITH_ROUTING: MethodInfo = row("/berth.v1.RoutingService/
 
 // Paths of the streaming methods that are called without a generated client.
 pub const PLAN_MIGRATION: &str = "/berth.v1.MigrationService/PlanMigration";
-pub const PLAN_WITH_NUDGE: &str = "/berth.v1.MoveService/PlanWithNudge";
 pub const STAGE_MIGRATION: &str = "/berth.v1.MigrationService/StageMigration";
 pub const WATCH: &str = "/berth.v1.WatchService/Watch";
 pub const WATCH_MIGRATION: &str = "/berth.v1.MigrationService/WatchMigration";

@@ -1,4 +1,4 @@
-//! What the operator of a case accepts, and the check that a move loses nothing else.
+//! Gives the operator's consent, and checks that a move loses nothing else.
 
 use berth_core::risk::RiskKind;
 use berth_store::machine::Snapshot;

@@ -75,7 +75,7 @@ pub enum CheckObservation {
     },
 }
 
-/// What the two hubs of a hop show about a device.
+/// The result of reading a device at both hubs of its hop.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct HubReadings {
     pub origin: HopEnd,

@@ -109,7 +109,8 @@ pub(super) fn put_mark(out: &mut Vec<u8>, mark: Mark) -> Result<(), CodecError> 
 
 #[cold]
 pub(super) fn take_mark(reader: &mut ByteReader<'_>) -> Result<Mark, CodecError> {
-    let (hub, since) = (reader.u24()?, Timestamp(reader.u48()?));
+    let hub = reader.u24()?;
+    let since = Timestamp(reader.u48()?);
     let is_dismissed = match reader.u8()? {
         flag @ 0..=1 => flag == 1,
         flags => return Err(unknown(flags)),

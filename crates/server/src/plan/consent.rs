@@ -6,7 +6,7 @@ use berth_proto::{internal as peer, v1};
 
 use crate::rpc::Api;
 
-/// What a planned move may do without its operator.
+/// The consent that a planned move needs.
 #[derive(Clone, Copy)]
 pub(crate) struct Consent {
     /// Empty if the move needs no consent.

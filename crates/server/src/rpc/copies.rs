@@ -19,7 +19,8 @@ pub(super) async fn copy_hubs(
         BTreeSet::from_iter(mapping.member.iter().flat_map(|member| [member.source, member.target]));
     let unconfirmed_by = snapshot.counted_unreachable_by(device, mapping);
     for migration in snapshot.migrations().leaving_copies(mapping, unconfirmed_by) {
-        let (snapshot, device) = (snapshot.clone(), device.to_owned());
+        let snapshot = snapshot.clone();
+        let device = device.to_owned();
         let pair = berth_edge::scan_pool::run(move || snapshot.member_hubs(migration, &device)).await?;
         hubs.extend(pair.map_err(|damage| data_loss(&damage))?.into_iter().flatten());
     }

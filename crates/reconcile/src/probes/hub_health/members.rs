@@ -17,7 +17,7 @@ use crate::azure::belongings::{identity_belongings, twin_belongings};
 use crate::azure::gate::Priority;
 use crate::outcome::{FailureCause, HubRefusal, QueryError, QueryResult};
 
-/// What one hub shows about a device.
+/// The result of reading a device at one hub.
 #[derive(Default)]
 pub struct MemberReading {
     pub end: HopEnd,
