@@ -96,7 +96,7 @@ impl Sim {
                 self.restart_devices_without_record(migration, &awaited);
                 self.end_rollback_without_sleepers(migration);
                 let is_ready = awaited.is_empty();
-                if !is_ready {
+                if !is_ready || migration.phase() == MigrationPhase::RollingBack {
                     self.accept_risks(migration);
                 }
                 self.call(OPERATOR, help(self.operator.clone(), migration.clone(), is_ready, has_evacuation));
