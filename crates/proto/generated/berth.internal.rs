@@ -730,9 +730,9 @@ pub struct DiskMigrationSpec {
     /// The leader deletes the members' registration records. Requires feature level 5.
     #[prost(bool, tag = "13")]
     pub is_source_lost: bool,
-    /// Names of the risks that were accepted at the creation. Requires feature level 11.
-    #[prost(string, repeated, tag = "14")]
-    pub accepted: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The risks that were accepted at the creation, as the bits of `RiskKinds`. Requires feature level 11.
+    #[prost(uint32, tag = "14")]
+    pub accepted: u32,
 }
 /// Size and digest of a member set.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -969,16 +969,9 @@ pub struct DiskMigrationHead {
     /// The hubs that Berth could not read when the move, or its rollback, started. Absence stands for all hubs.
     #[prost(message, optional, tag = "26")]
     pub unreadable_hubs: ::core::option::Option<DiskHubList>,
-    /// The accepted risks. Absent if the migration was created below feature level 11.
-    #[prost(message, optional, tag = "27")]
-    pub accepted: ::core::option::Option<DiskRiskKinds>,
-}
-/// A set of risks.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct DiskRiskKinds {
-    /// Their names in the API.
-    #[prost(string, repeated, tag = "1")]
-    pub names: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The accepted risks, as the bits of `RiskKinds`. Absent if the migration was created below feature level 11.
+    #[prost(uint32, optional, tag = "27")]
+    pub accepted: ::core::option::Option<u32>,
 }
 /// A list of hubs.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1081,9 +1074,9 @@ pub struct DiskPhaseChange {
 /// A migration command that lists no individual members.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct DiskMigrationVerb {
-    /// Risks that the operation also accepts. Requires feature level 11.
-    #[prost(message, optional, tag = "21")]
-    pub accepts: ::core::option::Option<DiskRiskKinds>,
+    /// Risks that the operation also accepts, as the bits of `RiskKinds`. Requires feature level 11.
+    #[prost(uint32, optional, tag = "21")]
+    pub accepts: ::core::option::Option<u32>,
     /// The operation.
     #[prost(
         oneof = "disk_migration_verb::Verb",

@@ -29,6 +29,8 @@ pub enum Exemption {
     UnfoundLeftover,
     /// The hub still showed a connection that had ended.
     LateConnected,
+    /// The message was looked up before its device was instructed, and was still on its way then.
+    InFlight,
     /// The device left its queue behind in a [`Departure`]. A rollback's source does not count.
     Departed,
 }
@@ -69,6 +71,7 @@ pub struct Moment {
     standby: Option<String>,
     pub is_set_by_operator: bool,
     is_marked: bool,
+    is_instructed: bool,
     is_moved_without_dps: bool,
 }
 
@@ -96,6 +99,7 @@ impl Moment {
                 .and_then(|member| name(member.source)),
             standby: mapping.hub.filter(|_| is_given_up).and_then(name),
             is_set_by_operator: !is_migrated && mapping.evidence.source == EvidenceSource::Operator,
+            is_instructed: mapping.member.is_some_and(|member| member.is_instructed),
             is_marked: mapping.standing_mark().is_some(),
             is_moved_without_dps: mapping.scope.is_none() && is_migrated,
             ..moment
@@ -104,7 +108,7 @@ impl Moment {
 }
 
 impl Exemption {
-    const ALL: [Self; 10] = [
+    const ALL: [Self; 11] = [
         Self::Deleted,
         Self::ResetPolicy,
         Self::ChosenCopy,
@@ -114,6 +118,7 @@ impl Exemption {
         Self::OtherTool,
         Self::UnfoundLeftover,
         Self::LateConnected,
+        Self::InFlight,
         Self::Departed,
     ];
 
@@ -124,7 +129,7 @@ impl Exemption {
         Self::ALL.into_iter().find(applies)
     }
 
-    fn applies(self, Entry { write, events, .. }: &Entry, hub: &str, moment: &Moment) -> bool {
+    fn applies(self, Entry { write, events, moments, .. }: &Entry, hub: &str, moment: &Moment) -> bool {
         let is_home = moment.home.as_deref() == Some(hub);
         let is_rollback_source = moment.rollback_source.as_deref() == Some(hub);
         let is_misled = !is_home && moment.stray != Stray::No && !moment.is_marked;
@@ -145,6 +150,12 @@ impl Exemption {
             Self::LateConnected => {
                 let needs_connection = is_rollback_source || (is_home && write.payload == Payload::Message);
                 needs_connection && moment.late_hubs.iter().any(|late| late == hub)
+            }
+            Self::InFlight => {
+                is_home
+                    && write.payload == Payload::Message
+                    && moment.is_instructed
+                    && !moments[0].is_instructed
             }
             Self::Departed => {
                 let has_left = has_event(

@@ -4,8 +4,8 @@ use berth_emulator::Command;
 use berth_proto::v1::{FollowRequest, MigrationPhase, OperationKind};
 
 use super::{ID, hub_for, request};
-use crate::bed::AzureBed;
 use crate::bed::helpers::{A, B, units};
+use crate::bed::{AzureBed, fail};
 use crate::ledger::apps::{Apps, Outcome, Payload, WAYS};
 use crate::ledger::{Ledger, Moment, home};
 
@@ -47,6 +47,18 @@ async fn each_message_needs_a_connection() {
     bed.run(Command::Disconnect { hub: A.to_owned(), device: ID.to_owned() }).await;
     hub_for(&bed, request(OperationKind::Message)).await.unwrap_err();
     bed.stop().await;
+}
+
+#[tokio::test]
+async fn missing_twin_lets_a_message_pass_unless_a_disconnect_could_hide_it() {
+    for (nudge, passes) in [("", true), ("--disconnect 60s", false)] {
+        let bed = redirected(nudge).await;
+        let Command::FailNext { mut fault } = fail("hub.twin.get", 404, None, 1_000) else { unreachable!() };
+        fault.code = Some(404_001);
+        bed.run(Command::FailNext { fault }).await;
+        assert_eq!(hub_for(&bed, request(OperationKind::Message)).await.is_ok(), passes, "{nudge}");
+        bed.stop().await;
+    }
 }
 
 #[tokio::test]

@@ -8,7 +8,7 @@ use berth_azure::{AzureError, IfMatch};
 use berth_client::v1;
 use berth_core::HubName;
 use berth_core::member_check::Hindrance;
-use berth_core::risk::RiskKind;
+use berth_core::risk::RiskKinds;
 use berth_json::migration::number;
 use berth_ops::read;
 use serde_json::Value;
@@ -169,8 +169,8 @@ impl Drill {
             target: Some(v1::MigrationPlace {
                 place: Some(v1::migration_place::Place::Hub(self.args.to.to_string())),
             }),
-            // The target's tier may have no twins, which must not hold the drill's own device.
-            accept: vec![RiskKind::TwinNotCarried.name().to_owned()],
+            // The drill's device has nothing to lose. A hub without twins or queries must not stop the drill.
+            accept: RiskKinds::LOSSES.names(),
             ..Default::default()
         });
         let display_name = self.name.clone();

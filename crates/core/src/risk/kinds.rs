@@ -5,7 +5,7 @@ use std::ops::{BitAnd, BitOr, BitOrAssign, Sub};
 
 use super::RiskKind;
 
-/// A kind's position is its bit. Stored sets have names, so the order can change.
+/// A kind's position is its bit. The bits are stored, so add new kinds only at the end.
 const ACCEPTABLE: [RiskKind; 11] = [
     RiskKind::TwinNotCarried,
     RiskKind::TwinOverwritten,
@@ -22,7 +22,7 @@ const ACCEPTABLE: [RiskKind; 11] = [
 
 /// A set of acceptable risks. It ignores every other kind.
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub struct RiskKinds(u16);
+pub struct RiskKinds(u32);
 
 impl RiskKinds {
     pub const NONE: Self = Self(0);
@@ -57,6 +57,15 @@ impl RiskKinds {
             kinds = rest;
         }
         Self(bits)
+    }
+
+    /// Returns `None` if a bit belongs to a later release.
+    pub fn from_bits(bits: u32) -> Option<Self> {
+        (bits & !Self::ALL.0 == 0).then_some(Self(bits))
+    }
+
+    pub fn bits(self) -> u32 {
+        self.0
     }
 
     /// Parses names in either case, with underscores or hyphens.
@@ -156,6 +165,16 @@ mod tests {
     fn names_may_have_either_case_and_hyphens() {
         let kinds = RiskKinds::parse(["queued-messages", " Modules", "MODULES"]).unwrap();
         assert_eq!(kinds.to_string(), "MODULES,QUEUED_MESSAGES");
+    }
+
+    #[test]
+    fn stored_bits_keep_their_meaning() {
+        let names = "TWIN_NOT_CARRIED,TWIN_OVERWRITTEN,IOT_EDGE,IOT_EDGE_CHILD,MODULES,QUEUED_MESSAGES,NOT_CHECKED,\
+                     REVOKED,DESTINATION_DOWN,DPS_DOWN,KEYS_REFUSED";
+        for (bit, name) in names.split(',').enumerate() {
+            assert_eq!(RiskKinds::from_bits(1 << bit).unwrap().to_string(), name);
+        }
+        assert_eq!(RiskKinds::from_bits(1 << 31), None);
     }
 
     #[test]

@@ -18,8 +18,7 @@ use crate::internal::disk_place::Place;
 use crate::internal::disk_wave_size::Size;
 use crate::internal::{
     DiskHubList, DiskMembers, DiskMigrationHead, DiskMigrationSpec, DiskNudge, DiskPhaseChange, DiskPlace,
-    DiskRamp, DiskRiskKinds, DiskSelector, DiskTrial, DiskTriple, DiskTurnedRoute, DiskWaveSize,
-    DiskWaveState,
+    DiskRamp, DiskSelector, DiskTrial, DiskTriple, DiskTurnedRoute, DiskWaveSize, DiskWaveState,
 };
 use crate::nudge::{nudge_from_parts, nudge_parts};
 
@@ -45,7 +44,7 @@ pub fn encode_migration_spec(spec: &MigrationSpec) -> Vec<u8> {
         traffic: disk_steps(&spec.traffic),
         planned: spec.planned.map(|Members { members, digest }| DiskMembers { members, digest }),
         is_source_lost: spec.is_source_lost,
-        accepted: spec.accepted.names(),
+        accepted: spec.accepted.bits(),
     })
 }
 
@@ -79,7 +78,7 @@ pub fn decode_migration_spec(bytes: &[u8]) -> Result<MigrationSpec, CodecError> 
         ramp: disk.ramp.map_or_else(|| Ok(Ramp::default()), |ramp| core_ramp(TYPE_NAME, ramp))?,
         planned: disk.planned.map(|DiskMembers { members, digest }| Members { members, digest }),
         is_source_lost: disk.is_source_lost,
-        accepted: or_invalid(TYPE_NAME, RiskKinds::parse(&disk.accepted))?,
+        accepted: core_risks(TYPE_NAME, disk.accepted)?,
     })
 }
 
@@ -128,6 +127,10 @@ pub(super) fn disk_hub_list(hubs: &[HubNo]) -> DiskHubList {
 
 pub(super) fn core_hub_list(disk: DiskHubList) -> Vec<HubNo> {
     disk.hubs.into_iter().map(HubNo).collect()
+}
+
+pub(super) fn core_risks(type_name: &'static str, bits: u32) -> Result<RiskKinds, CodecError> {
+    RiskKinds::from_bits(bits).ok_or(CodecError::Unknown { type_name, found: bits.into() })
 }
 
 pub(super) fn disk_trial(trial: &Trial) -> DiskTrial {
@@ -219,7 +222,7 @@ pub fn encode_migration_head(head: &MigrationHead) -> Vec<u8> {
         nudge: head.nudge.as_ref().map(|(_, nudge)| disk_nudge(nudge.as_ref())),
         unreadable_hubs: head.unreadable_hubs.as_deref().map(disk_hub_list),
         trial: head.trial.as_ref().map(disk_trial),
-        accepted: head.accepted.map(|kinds| DiskRiskKinds { names: kinds.names() }),
+        accepted: head.accepted.map(RiskKinds::bits),
         next_change: head.next_history_key,
         without_lever: head.without_lever,
         excused: head.failed_at_resume,
@@ -271,10 +274,7 @@ pub fn decode_migration_head(bytes: &[u8]) -> Result<MigrationHead, CodecError> 
         nudge: disk.nudge_revision.map(|revision| (Revision(revision), disk.nudge.and_then(core_nudge))),
         unreadable_hubs: disk.unreadable_hubs.map(core_hub_list),
         trial: disk.trial.map(|trial| core_trial(TYPE_NAME, &trial)).transpose()?,
-        accepted: disk
-            .accepted
-            .map(|kinds| or_invalid(TYPE_NAME, RiskKinds::parse(kinds.names)))
-            .transpose()?,
+        accepted: disk.accepted.map(|bits| core_risks(TYPE_NAME, bits)).transpose()?,
         next_history_key: disk.next_change,
     })
 }

@@ -17,7 +17,6 @@
 //! Any other action is a protobuf message.
 
 use berth_core::migration::Rollback;
-use berth_core::risk::RiskKinds;
 use berth_core::{
     BATCH_DEVICES_MAX, ChunkNo, DeviceId, Epoch, EvidenceSource, HubName, MemberEvent, MemberUpdate,
     MigrationAction, MigrationNo, MigrationStep, Revision, StageChunk, WaveNo,
@@ -26,11 +25,13 @@ use prost::Message;
 
 use super::members::{MemberReader, MemberWriter};
 use super::memo::{core_memo, disk_memo};
-use super::migration::{core_hub_list, core_nudge, core_trial, disk_hub_list, disk_nudge, disk_trial};
+use super::migration::{
+    core_hub_list, core_nudge, core_risks, core_trial, disk_hub_list, disk_nudge, disk_trial,
+};
 use super::traffic::{core_traffic_update, disk_traffic_update};
 use super::{ByteReader, CodecError, or_invalid, put_short_text, put_varint};
 use crate::internal::disk_migration_verb::Verb as DiskVerb;
-use crate::internal::{DiskFold, DiskMigrationVerb, DiskRiskKinds, DiskRollback};
+use crate::internal::{DiskFold, DiskMigrationVerb, DiskRollback};
 
 const TYPE_NAME: &str = "migration step";
 const FORM_STAGE: u8 = 1;
@@ -53,7 +54,7 @@ pub(super) fn put_step(out: &mut Vec<u8>, step: &MigrationStep) -> Result<(), Co
         MigrationAction::UpdateMembers(update) => put_update(out, update),
         other => {
             let accepts = match other {
-                MigrationAction::Accepting(kinds, _) => Some(DiskRiskKinds { names: kinds.names() }),
+                MigrationAction::Accepting(kinds, _) => Some(kinds.bits()),
                 _ => None,
             };
             let message = DiskMigrationVerb { verb: disk_action(other), accepts };
@@ -183,8 +184,8 @@ fn disk_action(action: &MigrationAction) -> Option<DiskVerb> {
 
 fn core_action(message: DiskMigrationVerb) -> Result<MigrationAction, CodecError> {
     let action = core_verb(message.verb.ok_or(CodecError::Unknown { type_name: TYPE_NAME, found: 0 })?)?;
-    let Some(kinds) = message.accepts else { return Ok(action) };
-    Ok(MigrationAction::Accepting(or_invalid(TYPE_NAME, RiskKinds::parse(kinds.names))?, Box::new(action)))
+    let Some(bits) = message.accepts else { return Ok(action) };
+    Ok(MigrationAction::Accepting(core_risks(TYPE_NAME, bits)?, Box::new(action)))
 }
 
 fn core_verb(verb: DiskVerb) -> Result<MigrationAction, CodecError> {

@@ -12,7 +12,6 @@ use crate::migration::{
     MigrationSpec, Mode, Nudge, OPEN_MIGRATIONS_MAX, Phase, Population, ROUTES_BYTES_MAX, ROUTES_MAX, Ramp,
     SHARE_PARTS, Selector, Target, TrafficState, WAVES_MAX, WaveSize, validate_steps,
 };
-use crate::risk::RiskKinds;
 use crate::{
     Delta, Hub, ObjectKind, Outcome, PlaceState, Proposal, Rejection, Revision, RouteKey, Timestamp,
     TopologyChange, View, levels,
@@ -51,9 +50,7 @@ pub(in crate::decide) fn create(
     if let Some(Nudge::Disconnect(_)) = spec.ramp.nudge {
         head.trial = Some(Trial::Pending);
     }
-    // Only the head stores the consent. The row of the largest spec has no room for it.
-    let stored = MigrationSpec { accepted: RiskKinds::NONE, ..spec.clone() };
-    delta.migrations.push(MigrationChange::Spec(migration, Arc::new(stored)));
+    delta.migrations.push(MigrationChange::Spec(migration, Arc::new(spec.clone())));
     let actor = &proposal.actor;
     let mut history = vec![history_entry(&mut head, (actor, &proposal.reason), revision, now)];
     if let Some(place) = empty_source(view, spec) {

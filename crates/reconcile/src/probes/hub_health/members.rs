@@ -84,7 +84,7 @@ impl HubHealth {
             let migration = migration_of(&snapshot, device).ok_or_else(QueryError::superseded)?;
             let has_modules = match self.modules.has_modules(&self.term, hub, migration, device, next).await {
                 // A hub that has spent its daily messages refuses queries, and its devices must still be able to leave.
-                Err(error) if error.cause.is_closed_hub() => {
+                Err(error) if error.cause.is_closed_hub() || error.cause == FailureCause::InvalidResponse => {
                     self.term.azure.has_modules_in_registry(hub, device).await
                 }
                 answer => answer,

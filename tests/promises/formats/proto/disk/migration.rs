@@ -449,8 +449,7 @@ fn largest_valid_records_fit_in_a_row() {
             ramp: Ramp::default(),
             planned: Some(Members { members: u64::MAX, digest: u64::MAX }),
             is_source_lost: true,
-            // Only the command and the head have them.
-            accepted: RiskKinds::NONE,
+            accepted: RiskKinds::ALL,
         };
         let bytes = encode_migration_spec(&spec);
         assert!(bytes.len() <= ROW_VALUE_BYTES_MAX, "a specification of {} bytes", bytes.len());
