@@ -55,7 +55,8 @@ async fn fleet_leaves_a_lost_hub_for_its_standby_and_comes_home() {
 
     fleet.azure.running().command(outage(false)).await.unwrap();
     assert!(fleet.status()["next_steps"].to_string().contains("berth migrate rollback 1 --follow"));
-    let rollback = run(&fleet.cluster, "migrate rollback 1 --follow --disconnect 10s");
+    let rollback =
+        run(&fleet.cluster, "migrate rollback 1 --follow --disconnect 10s --accept TWIN_OVERWRITTEN");
     assert_eq!(
         (&rollback["plan"]["devices"], &rollback["plan"]["unreachable"]),
         (&json!(devices), &json!(0))
