@@ -57,7 +57,8 @@ class Doubt(Scenario):
         super().setUp()
         [self.device] = create_devices(1)
         create_identity(HUB_B, self.device)
-        berth("migrate", "create", self.device, f"--to={HUB_B}", "--automatic", "--cut-over")
+        accept = "--accept=TWIN_OVERWRITTEN"
+        berth("migrate", "create", self.device, f"--to={HUB_B}", "--automatic", "--cut-over", accept)
         wait_until("lookups switch", lambda: berth("lookup", self.device)["hub"] == HUB_B)
         expect_all("lookup", {"hub": HUB_B}, device=self.device)
 
