@@ -1,8 +1,9 @@
-//! `berth device`: assign, move, get, list and remove devices.
+//! `berth device`: assign, move, get, list, revoke and remove devices.
 
 mod labels;
 mod remove;
 mod retired;
+mod revoke;
 mod target;
 
 use berth_client::{ApiError, Client, Error, v1};
@@ -52,6 +53,8 @@ an epoch. Each change of hub or status adds 1.")]
     Get(GetArgs),
     /// List devices from a consistent snapshot
     List(ListArgs),
+    /// Bar devices from DPS and from each hub that has them
+    Revoke(revoke::RevokeArgs),
     /// Remove devices from the directory
     Remove(remove::RemoveArgs),
 }
@@ -107,7 +110,7 @@ struct AssignArgs {
     /// Registration ID to set
     #[arg(long)]
     registration_id: Option<String>,
-    /// Skip the warning that DPS does not follow a change of hub
+    /// Allow --status disabled for a device in DPS, and skip the warning that DPS does not follow a change of hub
     #[arg(long)]
     mapping_only: bool,
     #[command(flatten)]
@@ -222,6 +225,7 @@ pub(crate) async fn run(common: &GlobalArgs, args: DeviceArgs, screen: &mut Scre
         }
         DeviceCommand::Get(args) => get(common, args, screen).await,
         DeviceCommand::List(args) => list(common, args, screen).await,
+        DeviceCommand::Revoke(args) => revoke::run(common, args, screen).await,
         DeviceCommand::Remove(args) => remove::run(common, args, screen).await,
     }
 }
@@ -241,6 +245,9 @@ async fn assign(common: &GlobalArgs, args: AssignArgs, screen: &mut Screen) -> R
         precondition: condition.map(|condition| v1::Precondition { condition: Some(condition) }),
     };
     let client = common.client()?;
+    if args.status == Some(v1::MappingStatus::Disabled) && !args.mapping_only {
+        revoke::refuse_in_dps(&client, &assignment).await?;
+    }
     target::resolve(&client, &mut assignment, screen).await?;
     let labels =
         LabelChange::read(&client, &args.id, args.labels.into_iter().collect(), args.keep_labels).await;

@@ -62,7 +62,7 @@ enum MigrateCommand {
     /// Pause a migration; no new moves start until it is resumed
     Pause(actions::StepArgs),
     /// Resume a paused migration, or with --accept release the members that wait for consent
-    Resume(actions::ResumeArgs),
+    Resume(actions::AcceptingArgs),
     /// Cancel a migration that has not started, and release its members
     Cancel(actions::StepArgs),
     /// Return the members to their source hubs
@@ -74,7 +74,9 @@ enum MigrateCommand {
     /// Delete a finished migration, its member list and its history
     ///
     /// Keep a migration while it has left devices at an offline hub. Without it, apps can get "not found" for them.
-    Forget(actions::StepArgs),
+    /// The evacuation of a lost source is refused while that hub has a twin that waits, a device, or the enabled identity
+    /// of a revoked device, unless you accept that.
+    Forget(actions::AcceptingArgs),
     /// List migrations
     List(inspect::ListArgs),
     /// Show a migration's progress and possible next steps
@@ -148,7 +150,7 @@ pub async fn run(common: &GlobalArgs, args: MigrateArgs, screen: &mut Screen) ->
         MigrateCommand::Rollback(args) => return rollback::run(&client, args, screen).await,
         MigrateCommand::Nudge(args) => args.into_action(),
         MigrateCommand::Complete(args) => (args.step, Action::Complete { stragglers_max: args.stragglers }),
-        MigrateCommand::Forget(step) => (step, Action::Forget),
+        MigrateCommand::Forget(args) => (args.step, Action::Forget { accept: args.accept.names() }),
     };
     actions::run(&client, step, action, screen).await
 }

@@ -2,7 +2,7 @@
 
 use crate::disconnect::Trial;
 use crate::doubt::Mark;
-use crate::migration::{Memo, MigrationSpec, Nudge, Rollback, TrafficUpdate};
+use crate::migration::{Memo, MigrationSpec, Nudge, Rollback, TrafficUpdate, TwinFate};
 use crate::risk::RiskKinds;
 use crate::topology::edit::TopologyEdit;
 use crate::{
@@ -184,10 +184,21 @@ pub enum MigrationAction {
     RecordUnreadable(Vec<HubNo>),
     /// See [`crate::migration::Migration::merge_memo`]. Requires feature level 8.
     Remember(Memo),
+    /// Records the fate of twins at a lost source, in any phase. Requires feature level 11.
+    MarkTwins(MarkTwins),
     /// Accepts risks, and takes the inner action in the same step. Requires feature level 11.
     ///
     /// With it, `Resume` is valid in every open phase.
     Accepting(RiskKinds, Box<MigrationAction>),
+}
+
+/// Members whose fate cannot follow their stored one are skipped.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct MarkTwins {
+    pub hub: HubNo,
+    pub fate: TwinFate,
+    /// Up to [`BATCH_DEVICES_MAX`] current or former members from that hub.
+    pub devices: Vec<DeviceId>,
 }
 
 /// Members to add. They share one source and one target.

@@ -24,6 +24,19 @@ pub struct Hop {
     /// Lookups name the destination before the device is there.
     pub switches_first: bool,
     pub belongings: Belongings,
+    pub old_twin: OldTwin,
+}
+
+/// A twin that the device has left at its destination during an outage.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum OldTwin {
+    /// There is none, or Berth does not restore it.
+    #[default]
+    Unprotected,
+    /// Berth has yet to restore it at the origin.
+    Waits,
+    /// The device carries its values, or DPS will not replace it.
+    Safe,
 }
 
 /// The data at a device's origin that DPS does not move.
@@ -179,7 +192,7 @@ impl Hop {
             (RiskKind::DestinationDown, self.destination.health.is_down_as_destination()),
             (RiskKind::OriginDown, self.origin.health.is_down() && knows_origin),
             (RiskKind::TwinNotCarried, can_move && may_have_twin && !carries_twin),
-            (RiskKind::TwinOverwritten, can_move && replaces_twin),
+            (RiskKind::TwinOverwritten, can_move && replaces_twin && self.old_twin == OldTwin::Unprotected),
             (RiskKind::WritesLost, self.switches_first && replaces_twin),
             (RiskKind::IotEdge, is_edge),
             (RiskKind::IotEdgeChild, has_parent),
@@ -232,6 +245,11 @@ impl Hop {
         }
         if self.can_lose() && is_unread {
             awaited |= RiskKind::NotChecked.into();
+        }
+        // A move that waits for no failed read would otherwise overwrite the twin without consent.
+        if self.can_lose() && self.old_twin == OldTwin::Waits {
+            let is_patient = guarded.has(RiskKind::NotChecked);
+            awaited |= if is_patient { RiskKind::NotChecked } else { RiskKind::TwinOverwritten }.into();
         }
         awaited & guarded
     }

@@ -55,3 +55,5 @@ pub const READ_THROUGH_DEFAULT: u32 = 11;
 pub const MARKS: u32 = 11;
 /// A new migration has [accepted risks](crate::migration::MigrationHead::accepted), and its spec can have a disconnect nudge.
 pub const CONSENT: u32 = 11;
+/// [`crate::MigrationAction::MarkTwins`], and an immediate rollback after one that follows the devices.
+pub const LEFT_TWINS: u32 = 11;

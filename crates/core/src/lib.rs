@@ -60,8 +60,8 @@ mod view;
 
 pub use backoff::Backoff;
 pub use command::{
-    Assign, BATCH_DEVICES_MAX, Command, Learn, MemberEvent, MemberUpdate, MigrationAction, MigrationStep,
-    Precondition, Proposal, Provenance, Remove, SetMark, StageChunk,
+    Assign, BATCH_DEVICES_MAX, Command, Learn, MarkTwins, MemberEvent, MemberUpdate, MigrationAction,
+    MigrationStep, Precondition, Proposal, Provenance, Remove, SetMark, StageChunk,
 };
 pub use decide::{check_precondition, decide, resolve_status};
 pub use delta::{Decision, Delta};

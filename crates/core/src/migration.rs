@@ -8,6 +8,7 @@
 mod conflict;
 mod consent;
 mod enrollment;
+mod left_twin;
 mod lost;
 mod member;
 mod memo;
@@ -27,6 +28,7 @@ pub use conflict::Conflict;
 pub use consent::accept_command;
 pub(crate) use enrollment::controlling_scope;
 pub use enrollment::is_without_lever;
+pub use left_twin::{LostSource, RESTORE_WITHIN_MS, TwinFate, TwinMark};
 pub use member::{Member, MemberOutcome, MemberPhase, MemberTally, MoveKind};
 pub use memo::{CANARIES_MAX, Canary, GROUP_MEMO_BYTES_MAX, GroupMemo, Memo, too_few_connected};
 pub use next::{NextStep, ROLLBACK_WINDOW_SECONDS, next_step, next_step_ignoring_abort};

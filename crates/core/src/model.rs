@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::migration::{Chunk, MemberOutcome, MigrationChange, Migrations};
+use crate::migration::{Chunk, MemberOutcome, MigrationChange, Migrations, TwinMark};
 use crate::{
     ChunkNo, Decision, Delta, DeviceId, HubNo, LabelSetNo, Labels, Mapping, MigrationNo, Outcome, Proposal,
     REPLIES_MAX, Registration, RegistrationId, Rejection, Reply, RequestId, Revision, ScopeNo, Seats,
@@ -26,6 +26,7 @@ pub struct Model {
     pub chunks: BTreeMap<(MigrationNo, ChunkNo), Chunk>,
     /// Only outcomes that are exceptions to the migration's default.
     pub member_outcomes: BTreeMap<(MigrationNo, DeviceId), MemberOutcome>,
+    pub twin_marks: BTreeMap<(MigrationNo, DeviceId), TwinMark>,
     pub scope_devices: BTreeMap<ScopeNo, u64>,
     pub label_sets: BTreeMap<LabelSetNo, Labels>,
     pub label_set_devices: BTreeMap<LabelSetNo, u64>,
@@ -57,6 +58,7 @@ impl Model {
             migrations: Migrations::default(),
             chunks: BTreeMap::new(),
             member_outcomes: BTreeMap::new(),
+            twin_marks: BTreeMap::new(),
             scope_devices: BTreeMap::new(),
             label_sets: BTreeMap::new(),
             label_set_devices: BTreeMap::new(),
@@ -104,6 +106,9 @@ impl Model {
                 }
                 MigrationChange::Outcome(no, device, outcome) => {
                     put(&mut self.member_outcomes, (*no, device.clone()), *outcome);
+                }
+                MigrationChange::Twin(no, device, mark) => {
+                    put(&mut self.twin_marks, (*no, device.clone()), *mark)
                 }
                 _ => self.migrations.apply(change),
             }
@@ -208,6 +213,10 @@ impl View for Model {
 
     fn member_outcome(&self, migration: MigrationNo, device: &DeviceId) -> Option<MemberOutcome> {
         self.member_outcomes.get(&(migration, device.clone())).copied()
+    }
+
+    fn twin_mark(&self, migration: MigrationNo, device: &DeviceId) -> Option<TwinMark> {
+        self.twin_marks.get(&(migration, device.clone())).copied()
     }
 
     fn reply(&self, id: &RequestId) -> Option<Reply> {

@@ -40,6 +40,8 @@ pub struct Facts {
     pub connection: Option<(ConnectionCheck, u64)>,
     /// The migration that has switched the device's lookups, while Azure has not confirmed that.
     pub switched_by: Option<MigrationNo>,
+    /// The lost hub from which that migration has switched the device, if it answers again, and the way back to it.
+    pub returned_source: Option<(HubName, String)>,
     /// The reason why the device's migration cannot move it.
     pub blocker: Option<String>,
     pub pending_move: Option<PendingMove>,
@@ -180,6 +182,12 @@ impl Facts {
             let summary = format!(
                 "migration {no} has switched its lookups to {hub}, but the device has not yet registered there"
             );
+            // The device may work at its old hub. A registration would replace its twin until Berth has restored that.
+            if let Some((source, way_back)) = &self.returned_source {
+                let summary =
+                    format!("{summary}; its old hub {source} answers again, so it may be connected there");
+                return Diagnosis::new(Diagnosis::SWITCHED, summary, way_back);
+            }
             let next_step = self
                 .blocker
                 .clone()
@@ -203,14 +211,17 @@ impl Facts {
                 format!(
                     "the device was revoked, and a move has mapped it to {hub}, which has no identity for it"
                 ),
-                "disable its identity at every other hub that has one",
+                format!(
+                    "run `berth device revoke {}`, which disables its identity at its other hubs",
+                    self.operand
+                ),
             ),
             Some(ConnectionCheck::Connected | ConnectionCheck::Disconnected) => Diagnosis::new(
                 "DISABLED",
                 format!("its mapping is disabled, but {hub} has an enabled identity for it"),
                 format!(
-                    "if it is revoked, disable that identity too; otherwise run \
-                     `berth device assign --hub {hub} --status assigned {}`",
+                    "if it is revoked, run `berth device revoke {0}`; otherwise run \
+                     `berth device assign --hub {hub} --status assigned {0}`",
                     self.operand
                 ),
             ),

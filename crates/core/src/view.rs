@@ -1,6 +1,6 @@
 //! The read interface to the directory.
 
-use crate::migration::{Chunk, MemberOutcome, Migrations};
+use crate::migration::{Chunk, MemberOutcome, Migrations, TwinMark};
 use crate::{
     ChunkNo, DeviceId, HubNo, LabelSetNo, Labels, Mapping, MigrationNo, RegistrationId, Reply, RequestId,
     ScopeNo, StampNo, Timestamp, Topology,
@@ -88,6 +88,8 @@ pub trait View {
 
     /// Returns a former member's outcome, if it is an exception to the migration's default.
     fn member_outcome(&self, migration: MigrationNo, device: &DeviceId) -> Option<MemberOutcome>;
+
+    fn twin_mark(&self, migration: MigrationNo, device: &DeviceId) -> Option<TwinMark>;
 
     fn reply(&self, id: &RequestId) -> Option<Reply>;
 

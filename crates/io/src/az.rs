@@ -66,6 +66,19 @@ pub fn disable_identity(hub: &str, device: &str) -> String {
     )
 }
 
+pub fn disable_enrollment(dps: &str, registration: &str) -> String {
+    let (dps, id) = (option("--dps-name", dps), option("--enrollment-id", registration));
+    format!("az iot dps enrollment update {dps} {id} --provisioning-status disabled {LOGIN} --output none")
+}
+
+/// Bars a member of a group with a disabled enrollment of its own.
+pub fn block_registration(dps: &str, registration: &str) -> String {
+    let (dps, id) = (option("--dps-name", dps), option("--enrollment-id", registration));
+    format!(
+        "az iot dps enrollment create {dps} {id} --attestation-type symmetricKey --provisioning-status disabled {LOGIN} --output none"
+    )
+}
+
 pub fn save_twins(hub: &str) -> String {
     format!(
         "az iot hub query {} --query-command 'SELECT * FROM devices' {LOGIN} > twins.json",
@@ -149,6 +162,8 @@ mod tests {
             create_link(dps, hub),
             set_allocation(dps, hub, false),
             disable_identity(hub, "d-000000"),
+            disable_enrollment(dps, "d-000000"),
+            block_registration(dps, "blocked"),
             save_twins(hub),
             copy_configurations(hub, other),
             show_routes(hub),

@@ -1,13 +1,13 @@
 //! Warnings about changes that leave Azure unchanged, and the `az` commands that complete them.
 
-use berth_io::az;
+use berth_io::{az, shell};
 use berth_proto::v1;
 
 pub const STATUS_WARNING: &str = "Azure is unchanged, and the next lookup or sweep restores the status of the device's \
-    identity; to revoke a device, disable its enrollment in DPS and its identity at the hub";
+    identity; to revoke a device, run `berth device revoke ID --reason TEXT`";
 
 pub const REMOVAL_WARNING: &str = "Azure is unchanged, and the next sweep adds back each device that DPS still has; to \
-    retire a device, first delete its enrollment, its registration and its identity";
+    retire a device, first delete its enrollment, its registration and its identity; to bar one, run `berth device revoke` instead";
 
 /// Returns advice if a revoked device has an enabled identity at another hub.
 pub fn for_copy(record: &v1::DriftRecord) -> Option<String> {
@@ -18,9 +18,11 @@ pub fn for_copy(record: &v1::DriftRecord) -> Option<String> {
         return None;
     }
     Some(format!(
-        "`{}` is disabled, but its copy on {} may have the same keys and still admit it; disable the copy, which can also detach a nested IoT Edge device from its parent: {}",
+        "`{}` is disabled, but its copy on {} may have the same keys and still admit it; `berth device revoke {} --reason TEXT` disables it if it has; \
+         otherwise disable the copy, which can also detach a nested IoT Edge device from its parent: {}",
         record.device_id,
         copy.hub,
+        shell::operand(&record.device_id),
         az::disable_identity(&copy.hub, &record.device_id),
     ))
 }

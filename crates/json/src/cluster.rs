@@ -139,8 +139,9 @@ documents! {
 }
 
 pub fn outage<'s>(status: &'s v1::StatusResponse, hub: &str) -> Option<&'s v1::Condition> {
+    let kinds = [ConditionKind::HubDown, ConditionKind::EvacuatedHubDown];
     status
         .conditions
         .iter()
-        .find(|condition| condition.kind == ConditionKind::HubDown && condition.subject == hub)
+        .find(|condition| condition.subject == hub && kinds.iter().any(|kind| condition.kind == *kind))
 }

@@ -311,6 +311,10 @@ documents! {
         reason: Option<Name<v1::StragglerReason>> = Name::optional(member.straggler_reason),
         hub: Option<String> = text(&member.hub),
         epoch: Option<u64> = nonzero(member.epoch),
+        /// The twin that the member has left at a lost source.
+        twin: Option<Name<v1::MemberTwin>> = Name::optional(member.twin),
+        /// Why that twin stays behind.
+        twin_reason: Option<String> = text(&member.twin_reason),
         /// The problem that blocks the member.
         hindrance: Option<String> = text(&member.hindrance),
         /// A stable identifier of `hindrance`, such as `REVOKED`.
@@ -405,6 +409,14 @@ pub fn selector(spec: &v1::MigrationSpec) -> Option<&v1::DeviceSelector> {
 pub fn is_listed(migration: &v1::Migration) -> bool {
     let population = migration.spec.as_ref().and_then(|spec| spec.population.as_ref());
     matches!(population, Some(Population::Listed(_)))
+}
+
+pub fn is_evacuation(migration: &v1::Migration) -> bool {
+    is_cut_over(migration) && migration.spec.as_ref().is_some_and(|spec| spec.automatic && spec.cordon_source)
+}
+
+pub fn is_source_lost(migration: &v1::Migration) -> bool {
+    migration.spec.as_ref().is_some_and(|spec| spec.source_lost)
 }
 
 pub fn is_cut_over(migration: &v1::Migration) -> bool {

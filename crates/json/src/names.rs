@@ -87,6 +87,8 @@ names! {
     migration_phase(MigrationPhase) strips "MIGRATION_PHASE_";
     member_phase(MemberPhase) strips "MEMBER_PHASE_";
     member_outcome(MemberOutcome) strips "MEMBER_OUTCOME_";
+    member_twin(MemberTwin) strips "MEMBER_TWIN_";
+    revocation_state(RevocationState) strips "REVOCATION_STATE_";
     straggler_reason(StragglerReason) strips "STRAGGLER_REASON_";
     check_status(CheckStatus) strips "CHECK_STATUS_";
     risk_severity(RiskSeverity) strips "RISK_SEVERITY_";

@@ -7,7 +7,7 @@ use serde::Serialize;
 use v1::{MigrationPhase as Phase, MigrationVerb as Verb};
 
 use crate::format::time;
-use crate::migration::{is_cut_over, is_running, number, wave_members};
+use crate::migration::{is_cut_over, is_evacuation, is_running, is_source_lost, number, wave_members};
 use crate::next_steps::{Step, awaited_command, pending_members, should_follow, steps};
 use crate::waiting::pending_phases;
 
@@ -114,7 +114,10 @@ fn stall_choices(migration: &v1::Migration, is_blocked: bool) -> Vec<String> {
     }
     let undo = if should_follow(migration) { Step::Follow } else { Step::Act(Verb::RollBack) };
     if migration.phase() != Phase::RollingBack && allows(migration, Verb::RollBack) {
-        choices.extend(undo.command(migration).map(|command| format!("`{command}` moves the devices back")));
+        let caveat = if is_evacuation(migration) { ", if the source works" } else { "" };
+        choices.extend(
+            undo.command(migration).map(|command| format!("`{command}` moves the devices back{caveat}")),
+        );
     }
     choices
 }
@@ -125,8 +128,7 @@ fn can_disconnect(migration: &v1::Migration) -> bool {
         return migration.not_returned.is_some();
     }
     let members = migration.members.unwrap_or_default();
-    let is_source_lost = migration.spec.as_ref().is_some_and(|spec| spec.source_lost);
-    !is_source_lost && (members.instructed > 0 || members.arrived > 0)
+    !is_source_lost(migration) && (members.instructed > 0 || members.arrived > 0)
 }
 
 /// Until a member has arrived, giving up the others is bad advice.

@@ -44,7 +44,7 @@ documents! {
         tier: Option<Name<v1::HubTier>> = Name::optional(*tier),
         units: Option<u32> = nonzero(*units),
         routing: Endpoints = endpoints(name, routing),
-        /// True if the hub has the condition `HUB_DOWN`. Only the command line sets it.
+        /// True if the hub has the condition `HUB_DOWN` or `EVACUATED_HUB_DOWN`. Only the command line sets it.
         #[serde(skip_serializing_if = "std::ops::Not::not")]
         #[schemars(skip)]
         down: bool = false,

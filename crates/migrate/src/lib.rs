@@ -13,7 +13,7 @@
 //! arrive   member → berth_reconcile::Verifier → driver
 //! connect  arrivals/canaries
 //! always   arrivals/uninstructed
-//! later    arrivals/stragglers
+//! later    arrivals/stragglers, twins
 //! ```
 //!
 //! The code uses the terms of the manual, and these:
@@ -34,6 +34,7 @@
 //! | `status` | Why members wait, which quota limits them, and whether a rollback is idle |
 //! | `groups` | Counts the devices of enrollment groups, and tells the operator how to point them |
 //! | `member` | Performs the reads that the state machine requests |
+//! | `twins` | Restores the twins at a lost hub, and disables the old identities of revoked members |
 //! | `split_groups` | Finds the enrollment groups that will undo a move |
 //! | `nudge` | Asks a device to register again. A disconnect leaves a marker in the identity, so any leader can release it. |
 //! | `arrivals` | Follows uninstructed members, stragglers and members without DPS, and checks that canaries connect |
@@ -88,6 +89,7 @@ mod status;
 mod survey;
 mod switches;
 mod traffic;
+mod twins;
 mod verdict;
 mod worker;
 
@@ -97,4 +99,5 @@ pub use migrator::{Migrator, MoveProblems};
 pub use stage::{Stager, StagingError, StagingOrder};
 pub use survey::sample::sample_members;
 pub use traffic::arm::ArmClient;
+pub use twins::census::twin_fate;
 pub use verdict::Verdict;

@@ -11,7 +11,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use berth_azure::hub::{ConnectionState, Twin};
-use berth_core::member_check::{CheckFailure, CheckObservation, MoveState, ObservedEnrollment, PollResult};
+use berth_core::member_check::{
+    CheckFailure, CheckObservation, HubReadings, MoveState, ObservedEnrollment, PollResult,
+};
 use berth_core::migration::{Canary, Member, Memo};
 use berth_core::reconcile::{NoHubReason, ObservedIdentity, VerifyTrigger, judge_member_enrollment};
 use berth_core::risk::RiskKinds;
@@ -138,7 +140,7 @@ impl MemberSteps {
         origin: HubNo,
         reading: MemberReading,
         guarded: RiskKinds,
-    ) -> QueryResult<CheckObservation> {
+    ) -> QueryResult<HubReadings> {
         let PendingMember { chunk, position, device, state, .. } = member;
         let next = || {
             let snapshot = self.term.directory.newest();
@@ -148,8 +150,7 @@ impl MemberSteps {
             pending.map(|row| row.device).take(QUERY_DEVICES_MAX).collect()
         };
         let hubs = (origin, state.arrival_hub());
-        let readings = self.health.read_losses(device, hubs, reading, guarded, next).await?;
-        Ok(CheckObservation::Hubs(Box::new(readings)))
+        self.health.read_losses(device, hubs, reading, guarded, next).await
     }
 
     pub async fn confirm_empty_queue(&self, device: &DeviceId, hub: HubNo) -> QueryResult<CheckObservation> {

@@ -12,7 +12,7 @@ use berth_core::{DeviceId, Epoch, HubName, HubNo, MigrationNo, ScopeName};
 use berth_edge::audit::AuditLog;
 use berth_edge::tasks::Task;
 use berth_proto::{internal as peer, v1};
-use berth_reconcile::{Doctor, Leader, Reconciler};
+use berth_reconcile::{Doctor, Leader, QueryResult, Reconciler};
 use berth_store::machine::Snapshot;
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
@@ -21,7 +21,7 @@ use crate::arrivals::stragglers::{StragglerChecks, devices_elsewhere};
 use crate::arrivals::without_dps::{follow_members, still_at_target, unseen_moves};
 use crate::driver::Driver;
 use crate::groups::pointing;
-use crate::member::hubs::{awaited_hubs, returned_source};
+use crate::member::hubs::{awaited_hubs, returned_hubs, source_finding};
 use crate::moves::Moves;
 use crate::omitted::latecomers::latecomers;
 use crate::omitted::left_behind::left_behind;
@@ -52,6 +52,12 @@ pub struct MoveProblems {
     pub awaited_hubs: BTreeMap<HubName, (Health, MigrationNo)>,
     /// The hubs that are down, each with the number of its devices.
     pub outages: Vec<(HubName, Health, u64)>,
+    /// The hubs that are down, each with the evacuation that has emptied it.
+    pub evacuated_hubs: Vec<(HubName, MigrationNo)>,
+    /// The lost hubs that answer again, each with its evacuation and the way back to it.
+    pub returned_hubs: Vec<(HubName, MigrationNo, String)>,
+    /// The lost hubs that answer but leave a revoked device enabled, each with that device and the cause.
+    pub open_revocations: BTreeMap<HubName, (DeviceId, String)>,
     /// The hubs that have lost most of their identities, each with the number of those.
     pub lost_identities: Vec<(HubName, u64)>,
     pub retired_devices: Vec<v1::RetiredDevices>,
@@ -78,7 +84,7 @@ impl Migrator {
         arm: Option<ArmClient>,
         traffic_margin: Duration,
         audit: AuditLog,
-    ) -> [(&'static str, Task); 10] {
+    ) -> [(&'static str, Task); 11] {
         let arm = arm.map(Arc::new);
         let switch_traffic = move |moves: Arc<Moves>| {
             TrafficSwitcher::new(Arc::clone(&moves.leader.term), arm.clone(), audit.clone()).run()
@@ -95,6 +101,7 @@ impl Migrator {
             ),
             ("uninstructed-arrivals", self.task(async |moves| moves.uninstructed.run().await)),
             ("blocked-migrations", self.task(async |moves| moves.count_blocked().await)),
+            ("left-twins", self.task(|moves| Arc::clone(&moves.twins).run())),
             ("canaries", self.task(async |moves| moves.canaries.run().await)),
             (
                 "split-groups",
@@ -105,7 +112,7 @@ impl Migrator {
 
     /// Finds the risks of a planned move. Only the leader calls Azure. A follower finds what the directory shows.
     pub fn survey(&self, request: peer::SurveyMove) -> BoxFuture<'_, peer::MoveSurveyed> {
-        let moves = self.moves().unwrap_or_else(|| Moves::new(self.reconciler.without_term(), &self.doctor));
+        let moves = self.moves_or_blank();
         Box::pin(async move { survey_move(&moves, request).await })
     }
 
@@ -125,7 +132,7 @@ impl Migrator {
                 return Some(reason);
             }
             let no = snapshot.device(device).ok()??.member?.migration;
-            let text = withheld.entry(no).or_insert_with(|| moves.holds.of(no).withheld(no));
+            let text = withheld.entry(no).or_insert_with(|| moves.withheld(no));
             Some(text.as_ref().map_or(reason, |text| GROUP_ELSEWHERE.because(text)))
         };
         members.iter().map(reason).collect()
@@ -149,7 +156,8 @@ impl Migrator {
     /// Returns what the leader has found out about a migration, beyond its members' reasons.
     pub async fn findings(&self, snapshot: &Snapshot, migration: &Migration) -> Vec<Risk> {
         let Some(moves) = self.moves() else { return Vec::new() };
-        let mut findings = Vec::from_iter(returned_source(&moves.leader, snapshot.topology(), migration));
+        let mut findings = Vec::from_iter(source_finding(&moves.leader, snapshot, migration.head.no));
+        findings.extend(moves.twins.findings(snapshot, migration.head.no));
         findings.extend(left_behind(&moves.leader, snapshot, migration).await);
         let term = &moves.leader.term;
         findings.extend(still_at_target(term, snapshot, migration));
@@ -174,6 +182,17 @@ impl Migrator {
             findings.push(Risk::new(RiskKind::NotChecked, text));
         }
         findings
+    }
+
+    /// Returns the lost source of a migration if it answers again, with the way back to it.
+    pub fn returned_source(&self, snapshot: &Snapshot, no: MigrationNo) -> Option<(HubName, String)> {
+        let mut returned = returned_hubs(&self.moves()?.leader, snapshot).into_iter();
+        returned.find(|(_, of, _)| *of == no).map(|(hub, _, way_back)| (hub, way_back))
+    }
+
+    /// Returns what Berth could no longer look after if it forgot a migration, apart from the `accepted` kinds.
+    pub async fn losses_of_forgetting(&self, no: MigrationNo, accepted: RiskKinds) -> QueryResult<Vec<Risk>> {
+        self.moves_or_blank().twins.losses_of_forgetting(no, accepted).await
     }
 
     /// Returns a warning for each enrollment group that has devices on hubs that it excludes.
@@ -218,6 +237,9 @@ impl Migrator {
             disabled_at: moves.disconnects.problems(),
             awaited_hubs: awaited_hubs(&moves.leader),
             outages: moves.leader.outages.list(),
+            evacuated_hubs: moves.leader.outages.evacuated(),
+            returned_hubs: returned_hubs(&moves.leader, &self.reconciler.directory.newest()),
+            open_revocations: moves.twins.open_revocations(),
             lost_identities: moves.leader.outages.lost_identities.list(),
             retired_devices: moves.leader.outages.lost_identities.retired_devices().unwrap_or_default(),
             refusing_hubs: moves.leader.outages.refusing_hubs(),
@@ -258,6 +280,10 @@ impl Migrator {
     /// Returns `None` on a follower.
     fn moves(&self) -> Option<Arc<Moves>> {
         Some(self.moves_of(self.reconciler.leader()?))
+    }
+
+    fn moves_or_blank(&self) -> Arc<Moves> {
+        self.moves().unwrap_or_else(|| Moves::new(self.reconciler.without_term(), &self.doctor))
     }
 
     fn moves_of(&self, leader: Arc<Leader>) -> Arc<Moves> {

@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use berth_core::member_check::Hindrance;
-use berth_core::{DeviceId, Epoch};
+use berth_core::member_check::{GROUP_ELSEWHERE, Hindrance};
+use berth_core::{DeviceId, Epoch, MigrationNo};
 use berth_reconcile::{Doctor, Leader};
 use parking_lot::Mutex;
 
@@ -21,12 +21,15 @@ use crate::status::quota_waits::QuotaWaits;
 use crate::status::reasons::Reasons;
 use crate::survey::twins::PlanQueries;
 use crate::switches::Switches;
+use crate::twins::restore::Restorer;
+use crate::twins::sources::LeftTwins;
 use crate::verdict::Samples;
 
 pub struct Moves {
     pub leader: Arc<Leader>,
     pub steps: MemberSteps,
-    pub groups: Groups,
+    pub groups: Arc<Groups>,
+    pub twins: Arc<LeftTwins>,
     pub advised: Arc<AdvisedGroups>,
     pub canaries: Arc<Canaries>,
     pub uninstructed: Arc<UninstructedArrivals>,
@@ -51,9 +54,13 @@ impl Moves {
         let rollbacks = Arc::new(IdleRollbacks::new(Arc::clone(term)));
         let quota_waits = Arc::new(QuotaWaits::new(Arc::clone(term)));
         let disconnects = Disconnects::new(Arc::clone(term), ids.clone(), health.clone(), verifier.clone());
+        let groups =
+            Arc::new(Groups::new(Arc::clone(term), ids.clone(), Arc::clone(&reasons), Arc::clone(doctor)));
+        let restorer = Restorer::new(Arc::clone(&leader), Arc::clone(&groups));
         Arc::new(Self {
             steps: MemberSteps::new(Arc::clone(term), ids.clone(), health.clone(), verifier.clone()),
-            groups: Groups::new(Arc::clone(term), ids.clone(), Arc::clone(&reasons), Arc::clone(doctor)),
+            twins: Arc::new(LeftTwins::new(Arc::clone(&leader), restorer)),
+            groups,
             advised: Arc::new(AdvisedGroups::new(Arc::clone(term))),
             canaries: Arc::new(Canaries::new(Arc::clone(term))),
             nudges: Nudges::new(
@@ -75,6 +82,20 @@ impl Moves {
             rollbacks,
             leader,
         })
+    }
+
+    /// Says why Berth prints no command for the groups of a migration. Returns `None` if nothing withholds it.
+    pub fn withheld(&self, no: MigrationNo) -> Option<String> {
+        let of_twins = || self.twins.withheld_from(self.leader.term.directory.newest().migrations().get(no)?);
+        self.holds.of(no).withheld(no).or_else(of_twins)
+    }
+
+    /// Replaces the command in a member's reason while it is withheld.
+    pub fn without_withheld_command(&self, no: MigrationNo, reason: Hindrance) -> Hindrance {
+        if reason.kind != GROUP_ELSEWHERE.kind {
+            return reason;
+        }
+        self.withheld(no).map_or(reason, |text| GROUP_ELSEWHERE.because(&text))
     }
 
     /// Returns the reason why a member has not settled, if the leader knows one.

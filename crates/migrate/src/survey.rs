@@ -13,7 +13,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use berth_core::hop::{Enrollment, Health, Hop, Record};
+use berth_core::hop::{Enrollment, Health, Hop, OldTwin, Record};
+use berth_core::migration::TwinFate;
 use berth_core::plan::PLAN_ENROLLMENTS_MAX;
 use berth_core::risk::{Affected, Risk, RiskKind, RiskKinds};
 use berth_core::{DeviceId, Hub, HubName, HubNo, Mapping, MigrationNo, ScopeNo, Status, counted};
@@ -21,7 +22,8 @@ use berth_io::az;
 use berth_proto::convert::risk_message;
 use berth_proto::{internal as peer, v1};
 use berth_reconcile::{
-    FailureCause, GroupRow, HubHealth, QueryError, QueryResult, RegistrationIds, Term, twin_identity,
+    FailureCause, GroupRow, HubHealth, QueryError, QueryResult, RegistrationIds, Term, left_twin,
+    twin_identity,
 };
 use berth_store::machine::Snapshot;
 use futures_util::future::{OptionFuture, join_all};
@@ -36,6 +38,7 @@ use crate::member::hubs::PROBES_MAX;
 use crate::moves::Moves;
 use crate::omitted::left_behind::drifted_to;
 use crate::status::holds::Holds;
+use crate::twins::sources::LeftTwins;
 
 /// Time limit for a survey. It must be shorter than a follower's timeout for forwarded calls.
 const TIME_LIMIT: Duration = Duration::from_secs(4);
@@ -63,6 +66,7 @@ struct MoveSurvey<'a> {
     groups: &'a Groups,
     advised: &'a AdvisedGroups,
     holds: &'a Holds,
+    left_twins: &'a LeftTwins,
     queries: &'a PlanQueries,
     snapshot: Snapshot,
     request: peer::SurveyMove,
@@ -151,6 +155,7 @@ impl<'a> MoveSurvey<'a> {
             groups: &moves.groups,
             advised: &moves.advised,
             holds: &moves.holds,
+            left_twins: &moves.twins,
             queries: &moves.plan_queries,
             scopes: topology.scopes().map(|scope| (scope.no, dps::ScopeReads::default())).collect(),
             twin_reads: topology.hubs().map(|hub| (hub.no, Semaphore::new(CONCURRENCY_MAX))).collect(),
@@ -282,6 +287,7 @@ impl<'a> MoveSurvey<'a> {
             return Some(member);
         }
         self.add_origin_twin(&mut member, at_origin).await;
+        member.hop.old_twin = self.old_twin(&member);
         match at_destination {
             Ok(twin) => {
                 member.hop.destination.identity = twin.as_ref().map(twin_identity).unwrap_or_default()
@@ -292,6 +298,18 @@ impl<'a> MoveSurvey<'a> {
             }
         }
         Some(member)
+    }
+
+    /// The leader restores a twin that waits before it redirects the member, so the plan counts it as safe.
+    fn old_twin(&self, member: &Member<'_>) -> OldTwin {
+        let left = left_twin(&self.snapshot, &member.device, member.destination.no).ok().flatten();
+        let can_restore =
+            self.term.azure.has_credential(member.origin) && !member.hop.enrollment.policy.resets_twin;
+        match left.map(|left| left.fate) {
+            Some(TwinFate::Restored) => OldTwin::Safe,
+            Some(TwinFate::Waits) if can_restore => OldTwin::Safe,
+            _ => OldTwin::Unprotected,
+        }
     }
 
     fn add_hub_facts(&self, hop: &mut Hop, origin: Option<&Hub>, destination: &Hub) {

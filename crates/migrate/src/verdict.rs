@@ -56,7 +56,7 @@ impl Moves {
     pub async fn group_blocker(&self, snapshot: &Snapshot, migration: &Migration) -> Option<Risk> {
         let mut blocker = self.groups.blocker(snapshot.topology(), migration).await?;
         let held = self.holds.of(migration.head.no);
-        if let Some(withheld) = held.withheld(migration.head.no) {
+        if let Some(withheld) = self.withheld(migration.head.no) {
             blocker.text = format!("{}; {withheld}", blocker.text);
             blocker.commands.clear();
             blocker.accept = held.withholding.keys().copied().collect();
@@ -167,7 +167,7 @@ impl Moves {
         let (members, example, reason) =
             obstacles.into_values().rev().max_by_key(|(members, ..)| *members)?;
         let others = if members > 1 { " and others" } else { "" };
-        let reason = self.holds.without_withheld_command(no, reason);
+        let reason = self.without_withheld_command(no, reason);
         (2 * blocked >= pending).then(|| Risk::new(RiskKind::Other, format!("{example}{others}: {reason}")))
     }
 }

@@ -32,7 +32,9 @@ pub enum Action {
     Complete {
         stragglers_max: u64,
     },
-    Forget,
+    Forget {
+        accept: Vec<String>,
+    },
 }
 
 /// A way to make a device register again. Set at most one field.
@@ -65,7 +67,7 @@ impl NudgeInput {
 pub struct RollbackInput {
     /// Switches all mappings to the source without waiting for devices to register.
     pub now: bool,
-    /// Lets each lookup return the target until DPS shows the device at its source. A handover does this by default.
+    /// Lets each lookup return the target until DPS shows the device at its source. A handover does this by default, and so does an evacuation of a lost source.
     pub follow: bool,
     /// Replaces the migration's nudge.
     pub nudge: Option<NudgeInput>,
@@ -157,8 +159,8 @@ impl Action {
             Self::Complete { stragglers_max } => {
                 call!(CompleteMigrationRequest { stragglers_max }, |after| done::completed(after))
             }
-            Self::Forget => {
-                let header = call!(ForgetMigrationRequest {}).header;
+            Self::Forget { accept } => {
+                let header = call!(ForgetMigrationRequest { accept }).header;
                 Outcome { done: done::FORGOTTEN.into(), header, migration: None }
             }
         })

@@ -1080,7 +1080,7 @@ pub struct DiskMigrationVerb {
     /// The operation.
     #[prost(
         oneof = "disk_migration_verb::Verb",
-        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20"
+        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 22"
     )]
     pub verb: ::core::option::Option<disk_migration_verb::Verb>,
 }
@@ -1149,7 +1149,36 @@ pub mod disk_migration_verb {
         /// Merges a memo into the stored ones. Requires feature level 8.
         #[prost(message, tag = "20")]
         Remember(super::DiskMemo),
+        /// Records the fate of twins at a lost source. Requires feature level 11.
+        #[prost(message, tag = "22")]
+        MarkTwins(super::DiskMarkTwins),
     }
+}
+/// Records one fate for the twins of many members.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DiskMarkTwins {
+    /// Number of the lost hub.
+    #[prost(uint32, tag = "1")]
+    pub hub: u32,
+    /// Code of the fate.
+    #[prost(uint32, tag = "2")]
+    pub fate: u32,
+    /// Device IDs.
+    #[prost(string, repeated, tag = "3")]
+    pub devices: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+/// What has become of a member's twin at its lost hub.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DiskTwinMark {
+    /// Number of the lost hub.
+    #[prost(uint32, tag = "1")]
+    pub hub: u32,
+    /// Code of the fate.
+    #[prost(uint32, tag = "2")]
+    pub fate: u32,
+    /// Revision that has stored the fate.
+    #[prost(uint64, tag = "3")]
+    pub revision: u64,
 }
 /// Finalizes the members of one chunk.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

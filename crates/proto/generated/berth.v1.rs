@@ -5061,6 +5061,58 @@ pub mod lookup_service_server {
         const NAME: &'static str = SERVICE_NAME;
     }
 }
+/// Request for `RevokeDevice`.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RevokeDeviceRequest {
+    /// Device ID, case-sensitive, 1 to 128 bytes.
+    #[prost(string, tag = "1")]
+    pub device_id: ::prost::alloc::string::String,
+    /// Reason for the revocation, 1 to 256 bytes. Required. The hubs store it too.
+    #[prost(string, tag = "2")]
+    pub reason: ::prost::alloc::string::String,
+    /// If true, the server only reads Azure.
+    #[prost(bool, tag = "3")]
+    pub validate_only: bool,
+}
+/// Response for `RevokeDevice`.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct RevokeDeviceResponse {
+    /// Header with the revision of the write.
+    #[prost(message, optional, tag = "1")]
+    pub header: ::core::option::Option<ResponseHeader>,
+    /// DPS, and each hub that has the device or could not be read. The device is revoked unless one is OPEN.
+    #[prost(message, repeated, tag = "2")]
+    pub places: ::prost::alloc::vec::Vec<RevokedPlace>,
+}
+/// A DPS instance or a hub in a revocation.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RevokedPlace {
+    /// The result.
+    #[prost(enumeration = "RevocationState", tag = "3")]
+    pub state: i32,
+    /// Human-readable description of the result, with the next step.
+    #[prost(string, tag = "4")]
+    pub detail: ::prost::alloc::string::String,
+    /// The `az` command that closes the place, if Berth lacks a credential or a right.
+    #[prost(string, tag = "5")]
+    pub command: ::prost::alloc::string::String,
+    /// The place.
+    #[prost(oneof = "revoked_place::Place", tags = "1, 2")]
+    pub place: ::core::option::Option<revoked_place::Place>,
+}
+/// Nested message and enum types in `RevokedPlace`.
+pub mod revoked_place {
+    /// The place.
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
+    pub enum Place {
+        /// Name of the scope. Empty if the device has none.
+        #[prost(string, tag = "1")]
+        Scope(::prost::alloc::string::String),
+        /// Host name of the hub.
+        #[prost(string, tag = "2")]
+        Hub(::prost::alloc::string::String),
+    }
+}
 /// Request for `ReconcileDevice`.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ReconcileDeviceRequest {
@@ -5496,6 +5548,47 @@ pub struct DriftCount {
     #[prost(uint64, tag = "2")]
     pub count: u64,
 }
+/// The result of a revocation at one place.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum RevocationState {
+    /// Not used.
+    Unspecified = 0,
+    /// This call has disabled the enrollment or the identity. In a dry run, it would.
+    Disabled = 1,
+    /// The place did not admit the device before the call.
+    Closed = 2,
+    /// The place may still admit the device.
+    Open = 3,
+    /// Nothing shows that the device has used this place. It could not be read, or its identity has other keys.
+    Unknown = 4,
+}
+impl RevocationState {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "REVOCATION_STATE_UNSPECIFIED",
+            Self::Disabled => "REVOCATION_STATE_DISABLED",
+            Self::Closed => "REVOCATION_STATE_CLOSED",
+            Self::Open => "REVOCATION_STATE_OPEN",
+            Self::Unknown => "REVOCATION_STATE_UNKNOWN",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "REVOCATION_STATE_UNSPECIFIED" => Some(Self::Unspecified),
+            "REVOCATION_STATE_DISABLED" => Some(Self::Disabled),
+            "REVOCATION_STATE_CLOSED" => Some(Self::Closed),
+            "REVOCATION_STATE_OPEN" => Some(Self::Open),
+            "REVOCATION_STATE_UNKNOWN" => Some(Self::Unknown),
+            _ => None,
+        }
+    }
+}
 /// Method of resolving drift.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
@@ -5781,6 +5874,33 @@ pub mod reconcile_service_client {
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("berth.v1.ReconcileService", "ReconcileDevice"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Disables a device's enrollment, its identity, each copy that Berth can identify, and its mapping. A step that fails
+        /// stops no other, and the response lists it. Allow two minutes. Fails with NOT_FOUND for an unknown device. Safe to
+        /// retry.
+        pub async fn revoke_device(
+            &mut self,
+            request: impl tonic::IntoRequest<super::RevokeDeviceRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::RevokeDeviceResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/berth.v1.ReconcileService/RevokeDevice",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("berth.v1.ReconcileService", "RevokeDevice"));
             self.inner.unary(req, path, codec).await
         }
         /// Lists known drift by device ID. The leader keeps records for at most 10,000 devices in memory. A new leader starts
@@ -7606,6 +7726,10 @@ pub struct ForgetMigrationRequest {
     /// Revision that the migration must have. 0 disables the check.
     #[prost(uint64, tag = "5")]
     pub expected_revision: u64,
+    /// The kinds of loss to accept. Without them, the call fails with RISK_NOT_ACCEPTED while a lost source has a twin that
+    /// waits (`TWIN_NOT_CARRIED`), a device (`LEFT_BEHIND`), or an identity that Berth has yet to disable (`REVOKED`).
+    #[prost(string, repeated, tag = "6")]
+    pub accept: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 /// Response for `ForgetMigration`.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -7746,6 +7870,12 @@ pub struct MigrationMember {
     /// A stable identifier of `hindrance`, such as `REVOKED`. Later releases may add kinds.
     #[prost(string, tag = "11")]
     pub hindrance_kind: ::prost::alloc::string::String,
+    /// The twin that the member has left at a lost source. Unset if the device misses none.
+    #[prost(enumeration = "MemberTwin", tag = "12")]
+    pub twin: i32,
+    /// Human-readable reason that the twin stays behind.
+    #[prost(string, tag = "13")]
+    pub twin_reason: ::prost::alloc::string::String,
 }
 /// Request for `WatchMigration`.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -8405,6 +8535,47 @@ impl TrafficStage {
             "TRAFFIC_STAGE_RETURNING" => Some(Self::Returning),
             "TRAFFIC_STAGE_RETURNED" => Some(Self::Returned),
             "TRAFFIC_STAGE_LEFT_ALONE" => Some(Self::LeftAlone),
+            _ => None,
+        }
+    }
+}
+/// What has become of the twin that a member has left at a lost source.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum MemberTwin {
+    /// The device misses no twin.
+    Unspecified = 0,
+    /// Berth restores it when the source answers and Azure has confirmed the device at another hub.
+    Waits = 1,
+    /// Berth has restored its tags and desired properties.
+    Restored = 2,
+    /// Berth has skipped it, or a hub has refused it. The device's return would overwrite it.
+    StaysBehind = 3,
+    /// The device returned before Berth could restore the twin, and DPS replaced it.
+    Overwritten = 4,
+}
+impl MemberTwin {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "MEMBER_TWIN_UNSPECIFIED",
+            Self::Waits => "MEMBER_TWIN_WAITS",
+            Self::Restored => "MEMBER_TWIN_RESTORED",
+            Self::StaysBehind => "MEMBER_TWIN_STAYS_BEHIND",
+            Self::Overwritten => "MEMBER_TWIN_OVERWRITTEN",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "MEMBER_TWIN_UNSPECIFIED" => Some(Self::Unspecified),
+            "MEMBER_TWIN_WAITS" => Some(Self::Waits),
+            "MEMBER_TWIN_RESTORED" => Some(Self::Restored),
+            "MEMBER_TWIN_STAYS_BEHIND" => Some(Self::StaysBehind),
+            "MEMBER_TWIN_OVERWRITTEN" => Some(Self::Overwritten),
             _ => None,
         }
     }

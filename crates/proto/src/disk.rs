@@ -25,8 +25,8 @@ pub use members::{CHUNK_PIECE_BYTES_MAX, CHUNK_PIECES_MAX, chunk_pieces, decode_
 pub use memo::{decode_memo, encode_memo};
 pub use migration::{
     decode_member_outcome, decode_migration_head, decode_migration_spec, decode_pair_counts,
-    decode_phase_change, decode_wave_state, encode_member_outcome, encode_migration_head,
-    encode_migration_spec, encode_pair_counts, encode_phase_change, encode_wave_state,
+    decode_phase_change, decode_twin_mark, decode_wave_state, encode_member_outcome, encode_migration_head,
+    encode_migration_spec, encode_pair_counts, encode_phase_change, encode_twin_mark, encode_wave_state,
 };
 pub use object::{
     decode_hub, decode_label_set, decode_route, decode_scope, decode_stamp, encode_hub, encode_label_set,

@@ -89,7 +89,7 @@ pub enum Decision {
 }
 
 const OFFLINE: Decision = Decision::Final("the device is offline");
-const NOT_ARRIVED: Decision = Decision::Inconclusive("the device has not registered at its new hub");
+pub const NOT_ARRIVED: Decision = Decision::Inconclusive("the device has not registered at its new hub");
 
 pub fn decide(failure: &Failure<'_>, report: &ReportResponse, now: SystemTime) -> Decision {
     let retry = match &report.result {

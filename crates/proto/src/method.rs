@@ -235,6 +235,7 @@ methods! {
         // The gateway calls it after it enables a device. As with a report, Azure decides the result.
         Leader Writes  Needs(Report)   LEADER  SINGLE ReconcileDevice(ReconcileDeviceRequest) -> ReconcileDeviceResponse
             { audited: true };
+        Leader Writes  Needs(Operator) MUTATES SINGLE RevokeDevice(RevokeDeviceRequest) -> RevokeDeviceResponse;
         Leader Lookups Needs(Viewer)   LEADER  SINGLE ListDrift(ListDriftRequest) -> ListDriftResponse;
         Write  Writes  Needs(Operator) MUTATES SINGLE ResolveDrift(ResolveDriftRequest) -> ResolveDriftResponse;
         Write  Writes  Needs(Operator) MUTATES SINGLE StartSweep(StartSweepRequest) -> StartSweepResponse;

@@ -20,7 +20,9 @@ pub mod id_list;
 pub mod listing;
 pub mod markers;
 pub mod pages;
+pub mod revocation;
 pub mod rights;
+pub mod twins;
 
 use std::sync::Arc;
 use std::time::Duration;

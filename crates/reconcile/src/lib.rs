@@ -38,6 +38,7 @@
 //! | `verify` | Compares one device with Azure and repairs its mapping |
 //! | `enrollments` | Points enrollments at hubs |
 //! | `leader` | Builds the parts above for one term |
+//! | `revoke` | Closes DPS and the hubs for one device |
 //! | `sweep` | Compares all devices: daily, when a hub's count changes, and when a move empties a hub |
 //! | `reconciler` | The entry point, a follower's answers, and the background tasks |
 //! | `doctor` | Tests the credentials of all nodes, within the leader's budgets. Checks the targets of a plan. |
@@ -65,6 +66,7 @@ mod node;
 mod outcome;
 mod probes;
 mod reconciler;
+mod revoke;
 mod sweep;
 mod term;
 mod verify;
@@ -86,6 +88,8 @@ pub use azure::listing::{
 };
 pub use azure::markers::Markers;
 pub use azure::pages::Pages;
+pub use azure::revocation::Closing;
+pub use azure::twins::{TwinValues, TwinWrite};
 pub use doctor::Doctor;
 pub use enrollments::enforce::Enforcement;
 pub use enrollments::{EnrollmentUpdate, Enrollments};
@@ -99,10 +103,12 @@ pub use node::directory::{
     missing_dps_reason, served_scope,
 };
 pub use node::hook_secrets::load_secrets as load_hook_secrets;
+pub use node::left_twins::{LeftTwin, left_twin};
 pub use node::metrics::ReconcileMetrics;
 pub use node::scope_access::AllowedCredentials;
 pub use outcome::{
     FailureCause, Finding, HubRefusal, Proof, QueryError, QueryResult, RETRY_DELAY, Verification,
+    overloaded_error,
 };
 pub use probes::connections::ConnectionChecks;
 pub use probes::hub_health::{HubHealth, MemberReading};
@@ -110,6 +116,7 @@ pub use probes::outages::Outages;
 pub use reconciler::Reconciler;
 pub use reconciler::follower::exhausted_scope_hint;
 pub use reconciler::sweeps::StartSweepError;
+pub use revoke::Revocation;
 pub use sweep::compare::PLACEMENT_TTL_MS;
 pub use sweep::gaps::sweep_gaps;
 pub use sweep::plan::plan_sweep;

@@ -4,6 +4,7 @@ pub mod budget;
 pub mod config;
 pub mod directory;
 pub mod hook_secrets;
+pub mod left_twins;
 pub mod metrics;
 pub mod scope_access;
 

@@ -222,7 +222,7 @@ impl FailureCause {
     }
 
     /// Returns true if a retry can succeed without an operator.
-    pub(crate) fn is_temporary(&self) -> bool {
+    pub fn is_temporary(&self) -> bool {
         matches!(
             self,
             Self::Unavailable

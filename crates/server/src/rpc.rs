@@ -25,6 +25,7 @@ pub(crate) mod reconcile;
 mod removal;
 mod replies;
 mod report;
+mod revoke;
 mod routes;
 mod routing;
 mod scan;

@@ -1,7 +1,7 @@
 //! Device identities in a hub's registry. Field names follow the IoT Hub REST API.
 
 use serde::{Deserialize, Serialize};
-use serde_json::Value;
+use serde_json::{Map, Value};
 
 use crate::id::{DeviceId, Etag};
 use crate::json::{Unknown, none_if_empty, string_enum};
@@ -62,6 +62,11 @@ pub struct Authentication {
 }
 
 impl Authentication {
+    fn keys(&self) -> impl Iterator<Item = &Secret> {
+        let keys = self.symmetric_key.iter().flat_map(|keys| [&keys.primary_key, &keys.secondary_key]);
+        keys.flatten().filter(|key| !key.expose().is_empty())
+    }
+
     /// Symmetric key authentication for which the hub generates the keys.
     pub fn with_generated_keys() -> Self {
         let empty = || Some(Secret::new(String::new()));
@@ -151,5 +156,27 @@ impl Identity {
 
     pub fn is_enabled(&self) -> bool {
         self.status.as_ref().is_none_or(|status| *status == DeviceStatus::Enabled)
+    }
+
+    /// Returns true if writing the identity back is conditional and keeps its keys.
+    pub fn is_complete(&self) -> bool {
+        let keeps_keys = self.authentication.as_ref().is_some_and(|authentication| {
+            authentication.kind.as_ref().is_some_and(|kind| *kind != AuthenticationKind::Sas)
+                || authentication.keys().count() == 2
+        });
+        keeps_keys && self.etag.is_some()
+    }
+
+    /// Returns its symmetric keys and certificate thumbprints.
+    pub fn credentials(&self) -> Vec<Secret> {
+        let Some(authentication) = &self.authentication else { return Vec::new() };
+        let thumbprints =
+            authentication.x509_thumbprint.iter().filter_map(Value::as_object).flat_map(Map::values);
+        let thumbprints = thumbprints.filter_map(Value::as_str).filter(|text| !text.is_empty());
+        authentication
+            .keys()
+            .cloned()
+            .chain(thumbprints.map(|text| Secret::new(text.to_uppercase())))
+            .collect()
     }
 }

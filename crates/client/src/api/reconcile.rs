@@ -10,6 +10,9 @@ calls! {
     /// Checks one device against Azure now. Retries are safe. Fails with NOT_FOUND if neither the directory
     /// nor Azure knows the device.
     pub reconcile_device(ReconcileDeviceRequest) -> ReconcileDeviceResponse;
+    /// Revokes one device in Azure and in the directory. Retries are safe. Allow two minutes with
+    /// [`Client::with_deadline`].
+    pub revoke_device(RevokeDeviceRequest) -> RevokeDeviceResponse;
     /// Lists a page of drift entries.
     pub list_drift(ListDriftRequest) -> ListDriftResponse;
     /// Resolves a drift entry. Fails with NOT_FOUND if there is none, and with FAILED_PRECONDITION if the

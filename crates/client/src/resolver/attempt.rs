@@ -13,11 +13,11 @@ use berth_proto::v1;
 use futures_util::future::BoxFuture;
 use tokio::time::Instant;
 
-use super::Resolver;
 use super::hub::{Call, HubFailureKind};
 use super::hub_retries::hub_backoff;
 use super::response::{ResolveError, Resolved, Source};
 use super::rules::{self, ReportOutcome, RetryAction, RetryHistory};
+use super::{Resolver, problem};
 use crate::transport::call::DEADLINE_MAX;
 
 /// Timeout for a read at the device's previous hub.
@@ -181,10 +181,9 @@ impl Resolver {
                     history.failure_age = failed_at.elapsed();
                     history.offline_for =
                         attempt.offline_since.map(|since| since.elapsed()).unwrap_or_default();
-                    (
-                        rules::action_after_report(kind, &attempt.at, &outcome, history, berth_host::now()),
-                        outcome,
-                    )
+                    let now = berth_host::now();
+                    problem::note_decision(rules::decide(kind, &attempt.at, &outcome, history, now));
+                    (rules::action_after_report(kind, &attempt.at, &outcome, history, now), outcome)
                 }
             };
             if may_read_previous && outcome.previous_hub.is_some() {

@@ -2,6 +2,8 @@
 
 use std::cell::RefCell;
 
+use berth_proto::follow::{Decision, NOT_ARRIVED};
+
 tokio::task_local! {
     /// `None` until a report has ended. Empty if the cluster has named no problem.
     static PROBLEM: RefCell<Option<String>>;
@@ -30,6 +32,15 @@ pub async fn with_problem<F: Future>(call: F) -> (F::Output, Option<String>) {
 
 pub(crate) fn note_answer(problem: &str) {
     let _ = PROBLEM.try_with(|last| last.replace(Some(problem.to_owned())));
+}
+
+/// An evacuation spends the budget of DPS. The report's problem would blame that for each device that has yet to arrive.
+pub(super) fn note_decision(decision: Option<Decision>) {
+    if let Some(decision @ Decision::Inconclusive(reason)) = decision
+        && decision == NOT_ARRIVED
+    {
+        note_answer(reason);
+    }
 }
 
 /// Keeps an earlier answer, because the call's deadline often ends its last report.

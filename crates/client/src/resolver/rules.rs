@@ -71,9 +71,24 @@ pub(super) fn action_after_report(
     history: RetryHistory,
     now: SystemTime,
 ) -> RetryAction {
-    let Some(response) = &outcome.response else {
-        return action_without_response(kind, at, outcome, history);
-    };
+    match decide(kind, at, outcome, history, now) {
+        None => action_without_response(kind, at, outcome, history),
+        Some(Decision::CallNow) => RetryAction::RetryNow,
+        Some(Decision::CallAfter(wait)) => RetryAction::RetryAfter(wait),
+        Some(Decision::ReportAfter(wait)) => RetryAction::ReportAfter(wait),
+        Some(Decision::Final(_)) => RetryAction::Stop,
+        Some(Decision::Inconclusive(_)) => RetryAction::StopForNow,
+    }
+}
+
+/// Returns what `Follow` would decide, or `None` if the report has no answer.
+pub(super) fn decide(
+    kind: HubFailureKind,
+    at: &Resolved,
+    outcome: &ReportOutcome,
+    history: RetryHistory,
+    now: SystemTime,
+) -> Option<Decision> {
     let moving = at.moving.as_ref().map(Move::from);
     let failure = Failure {
         hub: &at.hub,
@@ -82,13 +97,7 @@ pub(super) fn action_after_report(
         offline_for: (kind == HubFailureKind::Offline).then_some(history.offline_for),
         retried_immediately: history.retried_immediately,
     };
-    match follow::decide(&failure, response, now) {
-        Decision::CallNow => RetryAction::RetryNow,
-        Decision::CallAfter(wait) => RetryAction::RetryAfter(wait),
-        Decision::ReportAfter(wait) => RetryAction::ReportAfter(wait),
-        Decision::Final(_) => RetryAction::Stop,
-        Decision::Inconclusive(_) => RetryAction::StopForNow,
-    }
+    Some(follow::decide(&failure, outcome.response.as_ref()?, now))
 }
 
 fn action_without_response(

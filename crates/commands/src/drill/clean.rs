@@ -5,6 +5,7 @@ use std::time::Instant;
 use berth_azure::IfMatch;
 use berth_azure::dps::RegistrationStatus;
 use berth_client::v1;
+use berth_core::risk::RiskKinds;
 use berth_json::migration::number;
 use berth_ops::action::{Action, Context, RollbackInput};
 use berth_ops::read;
@@ -67,7 +68,7 @@ impl Drill {
             let migration = read::migration(&self.client, name).await?;
             let allows = |verb| migration.next_steps().any(|next| next == verb);
             let action = match () {
-                () if has_ended(&migration) => Some(Action::Forget),
+                () if has_ended(&migration) => Some(Action::Forget { accept: RiskKinds::ALL.names() }),
                 () if allows(MigrationVerb::Cancel) => Some(Action::Cancel),
                 () if allows(MigrationVerb::RollBack) => {
                     Some(Action::RollBack(RollbackInput { now: true, ..RollbackInput::default() }))
@@ -80,7 +81,7 @@ impl Drill {
                 let context =
                     Context { name: name.to_owned(), reason: REASON.to_owned(), ..Context::default() };
                 match action.clone().run(&self.client, context).await {
-                    Ok(_) if action == Action::Forget => return Ok(()),
+                    Ok(_) if matches!(action, Action::Forget { .. }) => return Ok(()),
                     Ok(_) => {}
                     Err(error) if error.is_access_denied() => return Err(error.into()),
                     // The leader may have changed the phase since the read.

@@ -159,7 +159,7 @@ const CHECKED: [Assumption; 23] = [
 ];
 
 /// The name and text of each assumption that no drill checks, and the reason.
-const UNCHECKED: [[&str; 3]; 15] = [
+const UNCHECKED: [[&str; 3]; 18] = [
     [
         "hub-down",
         "Without a registration record, a device can register while its old hub is down.",
@@ -189,6 +189,21 @@ const UNCHECKED: [[&str; 3]; 15] = [
         "applied-list",
         "The twin of an IoT Edge agent lists its applied deployments.",
         "the drill creates no deployment",
+    ],
+    [
+        "twin-etag",
+        "A write of a desired property changes the twin's ETag.",
+        "the drill writes no twin under an ETag",
+    ],
+    [
+        "initial-version",
+        "The initial twin's desired properties have version 1.",
+        "the drill reads no metadata",
+    ],
+    [
+        "group-block",
+        "A disabled individual enrollment blocks a member of a symmetric key group.",
+        "the drill revokes no device",
     ],
     [
         "keyless-import",

@@ -55,7 +55,7 @@ pub(super) struct ReleaseArgs {
 }
 
 #[derive(Debug, Args)]
-pub(super) struct ResumeArgs {
+pub(super) struct AcceptingArgs {
     #[command(flatten)]
     pub(super) step: StepArgs,
     #[command(flatten)]
@@ -100,7 +100,7 @@ pub(super) async fn run(
         }
         reviewed = Some(review);
     }
-    if matches!(action, Action::Forget) {
+    if matches!(action, Action::Forget { .. }) {
         stragglers::warn(client, name, screen).await;
     }
     let context = Context { expected_revision: step.if_revision, ..context(name, &step.write) };

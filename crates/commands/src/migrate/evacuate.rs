@@ -31,7 +31,8 @@ predicts for how long and asks for confirmation.
 Members of other migrations leave those migrations and are evacuated too.
 The leader runs the evacuation. Follow it with `berth migrate watch`, or reverse it with `berth migrate
 rollback`.
-An evacuation needs no --accept. Its rollback keeps the risks that this flag names.
+An evacuation needs no --accept. Its rollback keeps the risks that this flag names. With TWIN_NOT_CARRIED, Berth restores
+no twin.
 Exit codes: 1 if a watched evacuation has stragglers, or is paused, rolled back or cancelled, 3 if the hub or stamp
 does not exist.")]
 pub struct EvacuateArgs {
@@ -44,7 +45,7 @@ pub struct EvacuateArgs {
     /// Reason to record with the change
     #[arg(long)]
     reason: String,
-    /// Let devices register at the target while the source is down; they get their enrollment's initial twin
+    /// Let devices register at the target while the source is down; Berth restores their twins when it answers again
     #[arg(long, conflicts_with = "disconnect")]
     source_lost: bool,
     #[command(flatten)]

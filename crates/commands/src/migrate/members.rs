@@ -38,7 +38,7 @@ pub(super) struct MembersArgs {
     read: ReadArgs,
 }
 
-const COLUMNS: [Column<Member>; 7] = [
+const COLUMNS: [Column<Member>; 8] = [
     Column::new("DEVICE", |member| cell(&member.device_id)),
     Column::new("WAVE", |member| cell(&member.wave)),
     Column::new("FROM", |member| short_name(&member.from)),
@@ -50,17 +50,19 @@ const COLUMNS: [Column<Member>; 7] = [
     }),
     // The phase of a current member shows its hub.
     Column::optional("HUB", |member| member.outcome.and(short_name(member.hub.as_ref()?))),
+    Column::optional("TWIN", |member| member.twin.map(words)),
     Column::new("REASON", |member| Some(reason(member)?.label)),
 ];
 
 /// The phases describe the way to the target, so they would mislead in a rollback.
-const ROLLBACK_COLUMNS: [Column<Member>; 7] = [
+const ROLLBACK_COLUMNS: [Column<Member>; 8] = [
     Column::new("DEVICE", |member| cell(&member.device_id)),
     Column::new("WAVE", |member| cell(&member.wave)),
     Column::new("SOURCE", |member| short_name(&member.from)),
     Column::new("TARGET", |member| short_name(&member.to)),
     Column::new("HUB", |member| short_name(member.hub.as_ref()?)),
     Column::optional("OUTCOME", |member| member.outcome.map(words)),
+    Column::optional("TWIN", |member| member.twin.map(words)),
     Column::new("REASON", |member| Some(reason(member)?.label)),
 ];
 
@@ -103,6 +105,10 @@ pub(super) async fn run(client: &Client, args: MembersArgs, screen: &mut Screen)
     {
         let members = each(&page.members, |member| Member::new(&migration, member));
         for member in &members {
+            if let Some(reason) = &member.twin_reason {
+                let key = ("twin stays behind".to_owned(), reason.clone());
+                notes.entry(key).or_insert_with(|| format!("{}: {reason}", member.device_id));
+            }
             if let Some(Reason { label, text }) = reason(member) {
                 // Azure's text can differ for each member, so the note names its device.
                 let key = (label, split_cause(&text).0.to_owned());

@@ -17,13 +17,14 @@ use crate::screen::{Format, Screen};
 
 #[derive(Debug, Args)]
 #[command(after_help = "\
-A handover's lookups follow each device home. A cut-over's lookups return at once, unless you pass --follow.
+The lookups of a handover, and of an evacuation with --source-lost, follow each device home, unless you pass --now.
+Those of any other cut-over return at once, unless you pass --follow.
 Devices that are still on the target are then unreachable until they register again.
 On a terminal, the command shows its plan and asks for confirmation.")]
 pub(super) struct RollBackArgs {
     #[command(flatten)]
     step: StepArgs,
-    /// Switch all mappings to the source immediately, without waiting for devices to re-register
+    /// Switch all mappings to the source immediately, without waiting for devices to re-register; also corrects a rollback that follows them
     #[arg(long)]
     now: bool,
     /// Switch each mapping when its device is back at the source; also corrects a rollback that switched them all

@@ -215,7 +215,7 @@ impl Staging<'_> {
         let context = self.context("its devices were rejected");
         let delete = async {
             Action::Cancel.run(self.client, context.clone()).await?;
-            Action::Forget.run(self.client, context).await.map(drop)
+            Action::Forget { accept: Vec::new() }.run(self.client, context).await.map(drop)
         };
         match delete.await {
             Ok(()) => failure,

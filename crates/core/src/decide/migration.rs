@@ -6,6 +6,7 @@ mod nudge;
 mod phases;
 mod retired;
 mod traffic;
+mod twins;
 
 use std::collections::BTreeMap;
 
@@ -96,6 +97,7 @@ impl<'v, V: View> StepContext<'v, V> {
             MigrationAction::Trial(trial) => self.record_trial(trial),
             MigrationAction::RecordUnreadable(hubs) => self.record_unreadable(hubs),
             MigrationAction::Remember(memo) => self.remember(memo),
+            MigrationAction::MarkTwins(marks) => self.mark_twins(marks),
             MigrationAction::Settle => self.settle(),
             MigrationAction::Complete { stragglers_max } => self.complete(*stragglers_max),
             MigrationAction::Finish => self.finish(),

@@ -120,7 +120,7 @@ impl Guard {
         } else if self.hop.has(RiskKind::DestinationDown) {
             Some(reasons::destination_down(self.hubs.get(&self.member.arrival_hub())?))
         } else if self.hop.has(RiskKind::OriginDown) {
-            Some(reasons::origin_down(&self.hubs.get(&self.origin)?.name))
+            Some(reasons::origin_down(&self.hubs.get(&self.origin)?.name, &self.member))
         } else {
             None
         }

@@ -94,7 +94,10 @@ impl MemberCheck {
             // until it registers again.
             PollResult::Drift(drift) if drift.theirs.hub.is_some() => {
                 // Only this poll shows that a member of a group has left its source, and so has something to lose.
-                if self.group.is_some() && !self.guard.guarded.is_empty() {
+                // A member of an evacuation can register at the target just before its enrollment is restored, and a
+                // nudge would then send it home without its twin.
+                let is_unread = self.group.is_some() || (self.is_cached && self.member.is_source_lost);
+                if is_unread && !self.guard.guarded.is_empty() {
                     self.is_found_away = true;
                     return self.send(CheckRequest::ReadIdentity(self.guard.origin));
                 }

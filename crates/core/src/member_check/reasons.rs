@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 use std::fmt;
 
-use super::KnownHub;
+use super::{KnownHub, MoveDirection, MoveState};
 use crate::hop::Health;
 use crate::migration::accept_command;
 use crate::risk::{RiskKind, RiskKinds};
@@ -36,6 +36,7 @@ impl Hindrance {
             NUDGE_UNANSWERED,
             IDENTITY_UNREAD,
             QUEUE_NOT_EMPTY,
+            TWIN_WAITS,
             REGISTERING,
             REGISTRATION_FAILED,
             DRIFT,
@@ -96,10 +97,11 @@ hindrances! {
     pub DEFERRED = "DPS or a hub is unavailable, or its budget is spent; the leader will retry (see `berth reconcile budget`)";
     pub IDENTITY_UNREAD = "its identity could not be read; the leader will retry";
     pub QUEUE_NOT_EMPTY = "it is connected, and has yet to receive its queued messages";
+    pub TWIN_WAITS = "Berth has yet to restore the twin that it left at its destination; the leader will retry";
     pub IDENTITY_REFUSED = "its hub refuses to show its twin and its identity, so it may be revoked; run `berth doctor`, and restore Berth's access to that hub";
     pub ENROLLMENT_DISABLED = "its enrollment is disabled, so DPS refuses to register it; enable the enrollment, unless the device is revoked";
     pub REVOKED = "its identity is disabled, so Berth does not redirect it; if it is revoked, disable its enrollment too; to let it move, enable the identity; if its hub is lost, enable any copy and run `berth device assign ID --status assigned`";
-    pub SOURCE_MAY_BE_LOST = "its last registration failed; if the source hub is down, roll back and evacuate again with --source-lost";
+    pub SOURCE_MAY_BE_LOST = "its last registration failed; if the source hub is down, evacuate it again with --source-lost";
     pub CANNOT_DELETE = "DPS refuses to delete its registration record; give the scope's credential RegistrationStatusWrite";
     pub TWIN_NOT_CARRIED = "DPS does not carry its twin, because its policy resets it or no registration names its hub";
 }
@@ -162,10 +164,16 @@ pub(super) fn destination_down(hub: &KnownHub) -> Hindrance {
     Hindrance::worded("DESTINATION_DOWN", format!("its destination {} {problem}; {next_step}", hub.name))
 }
 
-pub(super) fn origin_down(hub: &HubName) -> Hindrance {
-    let summary = format!(
+pub(super) fn origin_down(hub: &HubName, member: &MoveState) -> Hindrance {
+    let mut summary = format!(
         "its source hub is down, so DPS may not move it; if {hub} is lost, evacuate that hub with --source-lost, or \
          delete the registration"
     );
+    if member.direction == MoveDirection::Rollback {
+        summary += &format!(
+            "; lookups name that hub until you run `berth migrate rollback {} --now`",
+            member.migration
+        );
+    }
     Hindrance::worded("ORIGIN_DOWN", summary)
 }

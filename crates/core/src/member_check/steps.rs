@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::{CachedEnrollment, EnrollmentPolicy, GroupLever, Hindrance};
-use crate::hop::{Belongings, Hop, HopEnd};
+use crate::hop::{Belongings, Hop, HopEnd, OldTwin};
 use crate::reconcile::{Drift, NoHubReason, ObservedIdentity, ObservedRegistration, Verdict};
 use crate::{HubName, HubNo, MemberEvent, Status};
 
@@ -16,7 +16,8 @@ pub enum CheckRequest {
     ReadGroup,
     /// Read the device's identity at this hub, and store a change of its status. Yields `Identity`.
     ReadIdentity(HubNo),
-    /// Read what else the device could lose, after `ReadIdentity` at this hub. Yields `Hubs`.
+    /// Read what else the device could lose, after `ReadIdentity` at this hub. First restore a twin that it has left at its
+    /// destination. Yields `Hubs`.
     ReadLosses(HubNo),
     /// Read the device's queue at this hub again. Yields `Done` if it is empty, and otherwise `Changed`.
     ConfirmEmptyQueue(HubNo),
@@ -81,6 +82,7 @@ pub struct HubReadings {
     pub origin: HopEnd,
     pub destination: HopEnd,
     pub belongings: Belongings,
+    pub old_twin: OldTwin,
     /// The reason why a fact is missing, unless Berth has no credential for its hub.
     pub unread: Option<Hindrance>,
 }
@@ -91,6 +93,7 @@ impl HubReadings {
         hop.origin = HopEnd { health: hop.origin.health, ..self.origin };
         hop.destination = HopEnd { health: hop.destination.health, ..self.destination };
         hop.belongings = self.belongings;
+        hop.old_twin = self.old_twin;
     }
 }
 

@@ -14,7 +14,7 @@ use crate::{HubNo, Mapping, Origin, Timestamp, Topology};
 pub struct Rollback {
     /// Map all members to the source now. A cut-over does that by default.
     pub at_once: bool,
-    /// Let each mapping return with its device. A handover does that by default.
+    /// Let each mapping return with its device. A handover does that by default, and so does an evacuation of a lost source.
     pub follows: bool,
     /// Replaces the migration's nudge.
     pub nudge: Option<Nudge>,
@@ -32,6 +32,14 @@ impl Migration {
     /// --follow`.
     pub fn is_immediate_rollback(&self) -> bool {
         self.head.phase == Phase::RollingBack && self.has_switched_lookups() && !self.head.follows_devices
+    }
+
+    /// Returns true if these options make each mapping return with its device.
+    ///
+    /// At a lost source, lookups would otherwise name a twin that the device's return then overwrites.
+    pub fn rollback_follows(&self, rollback: &Rollback) -> bool {
+        let is_default = self.spec.is_source_lost && self.head.accepted.is_some();
+        rollback.follows || (is_default && !rollback.at_once)
     }
 
     /// Returns true if a member that is mapped to `hub` counts as unreachable.

@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use super::{
     Member, MemberOutcome, MemberTally, Members, Memo, MigrationSpec, Mode, MoveKind, Nudge, TrafficState,
+    TwinMark,
 };
 use crate::disconnect::Trial;
 use crate::risk::RiskKinds;
@@ -340,11 +341,11 @@ impl Migration {
     }
 
     /// The first and last history entries are never evicted.
-    fn first_revision(&self) -> Revision {
+    pub(super) fn first_revision(&self) -> Revision {
         self.history.values().next().map_or(self.head.revision, |change| change.revision)
     }
 
-    fn last_revision(&self) -> Revision {
+    pub(super) fn last_revision(&self) -> Revision {
         self.history.values().next_back().map_or(self.head.revision, |change| change.revision)
     }
 
@@ -402,7 +403,8 @@ pub enum MigrationChange {
     Chunk(MigrationNo, ChunkNo, Option<Chunk>),
     /// A member's outcome, if it is an exception to [`Phase::usual_outcome`].
     Outcome(MigrationNo, DeviceId, Option<MemberOutcome>),
-    /// Deletes the migration. Its chunks and outcomes must be deleted first.
+    Twin(MigrationNo, DeviceId, Option<TwinMark>),
+    /// Deletes the migration. Its chunks, outcomes and twin marks must be deleted first.
     Drop(MigrationNo),
 }
 
@@ -600,7 +602,7 @@ impl Migrations {
             MigrationChange::Memo(no, key, memo) => self.change(*no, |m| {
                 Arc::make_mut(&mut m.memos).insert(*key, memo.clone());
             }),
-            MigrationChange::Chunk(..) | MigrationChange::Outcome(..) => {}
+            MigrationChange::Chunk(..) | MigrationChange::Outcome(..) | MigrationChange::Twin(..) => {}
             MigrationChange::Drop(no) => {
                 self.by_no.remove(no);
                 self.with_stragglers.retain(|(other, _)| other != no);

@@ -229,7 +229,8 @@ pub(super) fn source_lost_advice(
     duration_ms: u64,
 ) -> Vec<Risk> {
     let text = "each device gets its enrollment's initial twin, or keeps a twin that the target already has; its old identity \
-                and twin stay on the lost hub, so save the twins when that hub returns; the alternative is Azure's own hub \
+                and twin stay on the lost hub; when that hub answers, Berth restores the tags and desired properties, unless it \
+                lacks hub credentials or you accept TWIN_NOT_CARRIED; the alternative is Azure's own hub \
                 failover (`az iot hub manual-failover`), which takes 10 minutes to 2 hours and keeps the host names, identities and twins";
     let mut risks = vec![Risk::new(RiskKind::SourceLost, text)];
     let at_quota = limits.iter().filter_map(|limit| match (limit.kind, &limit.owner) {

@@ -27,7 +27,7 @@ impl RollbackEstimate {
 
         let no = migration.head.no;
         let is_cut_over = migration.spec.mode == Mode::CutOver;
-        let is_first = rollback.at_once || (is_cut_over && !rollback.follows);
+        let is_first = rollback.at_once || (is_cut_over && !migration.rollback_follows(rollback));
         let devices = match migration.head.phase {
             _ if is_first => tally.instructed(),
             Phase::RollingBack => tally.unconfirmed_at_source(),

@@ -6,7 +6,7 @@ use std::ops::{BitAnd, BitOr, BitOrAssign, Sub};
 use super::RiskKind;
 
 /// A kind's position is its bit. The bits are stored, so add new kinds only at the end.
-const ACCEPTABLE: [RiskKind; 11] = [
+const ACCEPTABLE: [RiskKind; 12] = [
     RiskKind::TwinNotCarried,
     RiskKind::TwinOverwritten,
     RiskKind::IotEdge,
@@ -18,6 +18,7 @@ const ACCEPTABLE: [RiskKind; 11] = [
     RiskKind::DestinationDown,
     RiskKind::DpsDown,
     RiskKind::KeysRefused,
+    RiskKind::LeftBehind,
 ];
 
 /// A set of acceptable risks. It ignores every other kind.
@@ -170,7 +171,7 @@ mod tests {
     #[test]
     fn stored_bits_keep_their_meaning() {
         let names = "TWIN_NOT_CARRIED,TWIN_OVERWRITTEN,IOT_EDGE,IOT_EDGE_CHILD,MODULES,QUEUED_MESSAGES,NOT_CHECKED,\
-                     REVOKED,DESTINATION_DOWN,DPS_DOWN,KEYS_REFUSED";
+                     REVOKED,DESTINATION_DOWN,DPS_DOWN,KEYS_REFUSED,LEFT_BEHIND";
         for (bit, name) in names.split(',').enumerate() {
             assert_eq!(RiskKinds::from_bits(1 << bit).unwrap().to_string(), name);
         }

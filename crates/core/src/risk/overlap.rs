@@ -22,7 +22,7 @@ pub fn open_migrations(topology: &Topology, migrations: &Migrations, spec: &Migr
             migration.head.no, hub.name
         );
         if spec.is_source_lost {
-            text += "; members that DPS has on the lost hub leave it without their twins";
+            text += "; Berth also deletes the registration records of its members that DPS has on the lost hub, so they leave it without their twins";
         }
         risks.push(Risk::new(RiskKind::OpenMigration, text));
     }

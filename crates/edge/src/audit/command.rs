@@ -206,6 +206,10 @@ fn describe_action<'a>(no: MigrationNo, action: &'a MigrationAction) -> Subject<
         MigrationAction::Finish => subject("migration.finish", json!({})),
         MigrationAction::Forget => subject("migration.forget", json!({})),
         MigrationAction::Traffic(update) => subject("migration.traffic", describe_traffic_update(update)),
+        MigrationAction::MarkTwins(marks) => subject(
+            "migration.mark_twins",
+            json!({ "fate": format!("{:?}", marks.fate), "devices": marks.devices.len() }),
+        ),
         MigrationAction::Remember(_) => subject("migration.remember", json!({})),
         MigrationAction::RecordUnreadable(hubs) => {
             subject("migration.record_unreadable", json!({ "hubs": hubs.len() }))

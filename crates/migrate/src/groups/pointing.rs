@@ -98,7 +98,7 @@ impl<'a> Pointer<'a> {
     pub fn cautions(&self) -> Vec<String> {
         let name = &self.group.name;
         let mut cautions = Vec::new();
-        if self.group.has_initial_twin {
+        if !self.group.initial_twin.is_empty() {
             cautions.push(format!("version 0.25 of az's IoT extension damages the initial twin of `{name}`, so update the extension, or repeat the twin with --initial-twin-tags and --initial-twin-properties"));
         }
         if !self.group.newer_fields.is_empty() {

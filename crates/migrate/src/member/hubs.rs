@@ -6,13 +6,12 @@ use std::time::Duration;
 
 use berth_core::hop::Health;
 use berth_core::member_check::{KnownHub, KnownHubs, MoveDirection};
-use berth_core::migration::{Migration, Phase, UNREADABLE_HUBS_MAX};
+use berth_core::migration::{LostSource, Migration, Phase, RESTORE_WITHIN_MS, UNREADABLE_HUBS_MAX};
 use berth_core::risk::{Risk, RiskKind};
-use berth_core::{
-    Command, Hub, HubName, HubNo, MigrationAction, MigrationNo, MigrationStep, PlaceState, Topology,
-};
+use berth_core::{Command, Hub, HubName, HubNo, MigrationAction, MigrationNo, MigrationStep, PlaceState};
 use berth_io::shell;
 use berth_reconcile::Leader;
+use berth_store::machine::Snapshot;
 use futures_util::{StreamExt, stream};
 
 const ROLLBACK_CHECK_INTERVAL: Duration = Duration::from_millis(500);
@@ -100,26 +99,59 @@ async fn record_unreadable_hubs(leader: &Leader, migration: &Migration, probed: 
     let _ = leader.term.propose("", Command::Migration(step)).await;
 }
 
-/// Offers the rollback if the lost source of an evacuation works again, and members have yet to leave it.
-pub fn returned_source(leader: &Leader, topology: &Topology, migration: &Migration) -> Option<Risk> {
-    if !matches!(migration.head.phase, Phase::Moving | Phase::Paused | Phase::Settling) {
-        return None;
+/// Returns each lost hub that answers again, with its evacuation and the way back to it.
+pub fn returned_hubs(leader: &Leader, snapshot: &Snapshot) -> Vec<(HubName, MigrationNo, String)> {
+    let (topology, migrations) = (snapshot.topology(), snapshot.migrations());
+    let awaited = migrations.evacuated_hubs(topology, leader.term.clock.now_ms());
+    let has_returned = |LostSource { migration, hub, .. }: &LostSource<'_>| {
+        let was_down = migration.head.unreadable_hubs.as_ref().is_some_and(|hubs| hubs.contains(&hub.no));
+        let is_awaited = awaited.iter().any(|(other, _)| other.no == hub.no)
+            && migration.is_recent(leader.term.clock.now_ms(), RESTORE_WITHIN_MS);
+        was_down && is_awaited && !migration.head.phase.is_undone() && leader.health.is_readable(hub.no)
+    };
+    let mut sources = migrations.lost_sources(topology);
+    sources.retain(has_returned);
+    let way_back = |source: &LostSource<'_>| {
+        let no = source.migration.head.no;
+        if matches!(source.migration.head.phase, Phase::Completing | Phase::Completed) {
+            return "to go back, follow \"When the hub returns\" (docs/standby.md)".to_owned();
+        }
+        let closed = topology.stamp(source.hub.stamp).filter(|stamp| stamp.state != PlaceState::Active);
+        let mut steps = Vec::from_iter(
+            closed.map(|stamp| format!("`berth stamp uncordon {}`", shell::operand(stamp.name.as_str()))),
+        );
+        let hubs = sources
+            .iter()
+            .filter(|other| other.migration.head.no == no && other.hub.state != PlaceState::Active);
+        steps.extend(hubs.map(|other| format!("`berth hub uncordon {}`", other.hub.name)));
+        steps.push(format!("`berth migrate rollback {no} --follow`"));
+        format!("to go back, run {}", steps.join(", then "))
+    };
+    sources
+        .iter()
+        .map(|source| (source.hub.name.clone(), source.migration.head.no, way_back(source)))
+        .collect()
+}
+
+/// Says that the lost source of a migration answers again, or that a migration has declared the source of another lost.
+pub fn source_finding(leader: &Leader, snapshot: &Snapshot, no: MigrationNo) -> Option<Risk> {
+    if let Some((hub, _, way_back)) = returned_hubs(leader, snapshot).into_iter().find(|(_, of, _)| *of == no)
+    {
+        let text = format!(
+            "the source {hub} responds again, so devices may be connected there while lookups name the target; {way_back}"
+        );
+        return Some(Risk::new(RiskKind::SourceLost, text));
     }
-    let mut pending = migration.pending_hubs().into_iter().filter_map(|no| topology.hub(no));
-    let hub = pending.find(|hub| leader.health.has_returned(topology, hub, migration))?;
-    let mut steps = Vec::new();
-    let stamp = topology.stamp(hub.stamp)?;
-    if stamp.state != PlaceState::Active {
-        steps.push(format!("`berth stamp uncordon {}`", shell::operand(stamp.name.as_str())));
-    }
-    let closed = topology.hubs().filter(|hub| hub.state != PlaceState::Active);
-    let returned = closed.filter(|hub| leader.health.has_returned(topology, hub, migration));
-    steps.extend(returned.map(|hub| format!("`berth hub uncordon {}`", hub.name)));
-    steps.push(format!("`berth migrate rollback {} --follow`", migration.head.no));
+    let sources = snapshot.migrations().lost_sources(snapshot.topology());
+    let LostSource { migration, hub, .. } = sources.into_iter().find(|source| {
+        source.declared_by.head.no == no
+            && source.migration.head.no != no
+            && !source.migration.head.phase.is_terminal()
+    })?;
     let text = format!(
-        "the source {} responds again, so devices may be connected there while lookups name the target; to go back, run {}",
-        hub.name,
-        steps.join(", then ")
+        "this evacuation declares {} lost, so Berth deletes the registration records that keep the members of migration {1} \
+         there; see `berth migrate status {1}`",
+        hub.name, migration.head.no
     );
     Some(Risk::new(RiskKind::SourceLost, text))
 }

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use berth_core::member_check::{GROUP_ELSEWHERE, HOLD_PATIENCE, Hindrance, Hold, MoveState};
+use berth_core::member_check::{HOLD_PATIENCE, Hold, MoveState};
 use berth_core::migration::{Migration, accept_command};
 use berth_core::reconcile::DPS_LAG_MS;
 use berth_core::risk::{Affected, RiskKind, RiskKinds};
@@ -134,14 +134,6 @@ impl Holds {
         let held = Arc::new(state.summarize(&snapshot, migration, now));
         state.summaries.insert(no, (now, Arc::clone(&held)));
         held
-    }
-
-    /// Replaces the command in a member's reason while it is withheld.
-    pub fn without_withheld_command(&self, no: MigrationNo, reason: Hindrance) -> Hindrance {
-        if reason.kind != GROUP_ELSEWHERE.kind {
-            return reason;
-        }
-        self.of(no).withheld(no).map_or(reason, |text| GROUP_ELSEWHERE.because(&text))
     }
 }
 

@@ -53,6 +53,7 @@ impl MoveSurvey<'_> {
         let mut names = Vec::new();
         let mut others = BTreeSet::new();
         let mut shares = Vec::new();
+        let mut withheld = None;
         let mut cautions = BTreeSet::new();
         for (scope, group) in groups {
             let mut routes = self.routes_of(scope, group, members, &group_counts);
@@ -64,6 +65,7 @@ impl MoveSurvey<'_> {
                 let pointer = Pointer::new(self.term, scope, group);
                 names.push(&group.name);
                 risk.commands.push(pointer.command(Some(origin), &destination.name));
+                withheld = withheld.or_else(|| self.left_twins.withheld(destination.no));
                 cautions.extend(pointer.cautions());
                 let memo = GroupMemo {
                     scope: scope.no,
@@ -111,6 +113,12 @@ impl MoveSurvey<'_> {
             }
         }
         sentences.extend(cautions);
+        // An evacuation must not wait, because its devices have lost their hub.
+        if let Some(withheld) = withheld.filter(|_| self.request.evacuated.is_empty()) {
+            sentences.push(withheld);
+            risk.commands.clear();
+            risk.undo_commands.clear();
+        }
         (!sentences.is_empty()).then(|| Risk { text: sentences.join("; "), ..risk })
     }
 

@@ -117,7 +117,8 @@ impl MoveSurvey<'_> {
             destinations.iter().take(PROBES_MAX).map(|hub| self.count_identities(hub, overwritten_at(hub)));
         for (hub, identities) in destinations.iter().zip(join_all(queries).await) {
             let expected = self.snapshot.hub_seats(hub.no).devices + self.count_in_transit(hub);
-            let unmapped = identities.unwrap_or(0).saturating_sub(expected);
+            let unmapped =
+                identities.unwrap_or(0).saturating_sub(expected + self.left_twins.protected_at(hub.no));
             if unmapped > 0 {
                 affected.devices = affected.devices.saturating_add(unmapped).min(self.request.population);
                 affected.destinations.insert(hub.name.clone());

@@ -13,8 +13,10 @@ use berth_core::member_check::{
 };
 use berth_core::reconcile::DPS_LAG_MS;
 use berth_core::risk::RiskKinds;
-use berth_core::{DeviceId, Epoch, EvidenceSource, MemberEvent, MemberUpdate, MigrationAction, Outcome};
-use berth_reconcile::{BULK_WRITE_MAX, EnrollmentUpdate, MemberReading, QueryError};
+use berth_core::{
+    DeviceId, Epoch, EvidenceSource, HubNo, MemberEvent, MemberUpdate, MigrationAction, Outcome,
+};
+use berth_reconcile::{BULK_WRITE_MAX, EnrollmentUpdate, MemberReading, QueryError, QueryResult};
 use futures_util::StreamExt;
 use futures_util::future::join_all;
 use futures_util::stream::{self, FuturesUnordered};
@@ -177,10 +179,7 @@ impl BatchRunner<'_> {
                     moves.steps.read_member_identity(device, hub, needs_consent, &mut reading).await
                 }
                 CheckRequest::ReadLosses(hub) => {
-                    moves
-                        .steps
-                        .read_member_losses(&job.member, hub, std::mem::take(&mut reading), guarded)
-                        .await
+                    self.read_losses(&job.member, hub, std::mem::take(&mut reading)).await
                 }
                 CheckRequest::PrepareWrite { reserves_registration } => {
                     let result =
@@ -222,6 +221,22 @@ impl BatchRunner<'_> {
                 .await;
         }
         Some(job)
+    }
+
+    async fn read_losses(
+        &self,
+        member: &PendingMember,
+        origin: HubNo,
+        reading: MemberReading,
+    ) -> QueryResult<CheckObservation> {
+        let moves = &self.context.moves;
+        let guarded = self.migration.guarded.unwrap_or_default();
+        let mut readings = moves.steps.read_member_losses(member, origin, reading, guarded).await?;
+        let (old_twin, problem) =
+            moves.twins.restorer.before_return(&member.device, member.state.arrival_hub()).await?;
+        readings.old_twin = old_twin;
+        readings.unread = readings.unread.or(problem);
+        Ok(CheckObservation::Hubs(Box::new(readings)))
     }
 
     /// Finishes the checks of one bulk write, including the records that they request before and after it.

@@ -359,7 +359,7 @@ impl Mover {
         let directory = &term.directory;
         let remarks = directory.newest().migrations().get(no).map(|migration| blocked.remarks(migration));
         for (reason, remark) in remarks.unwrap_or_default() {
-            let reason = moves.holds.without_withheld_command(no, reason.clone());
+            let reason = moves.without_withheld_command(no, reason.clone());
             tracing::warn!(migration = no.0, remark, %reason, "members need attention");
             if let Err(error) = propose(directory, (ACTOR, &remark), no, None, MigrationAction::Remark).await
             {

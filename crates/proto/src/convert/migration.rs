@@ -640,9 +640,8 @@ pub fn member_message(
         straggler_reason: reason as i32,
         hub: hub_text(topology, hub),
         epoch: mapping.map_or(0, |mapping| mapping.epoch.0),
-        // Only the leader knows why a member is blocked.
-        hindrance: String::new(),
-        hindrance_kind: String::new(),
+        // The node adds why a member is blocked, and the fate of its twin.
+        ..Default::default()
     })
 }
 

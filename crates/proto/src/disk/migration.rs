@@ -3,7 +3,8 @@
 use berth_core::disconnect::Trial;
 use berth_core::migration::{
     AbortRule, MemberOutcome, MemberTally, Members, MigrationHead, MigrationSpec, Mode, Nudge, OutcomeCounts,
-    PairCounts, Phase, PhaseChange, Population, Ramp, Selector, Target, WaveSize, WaveState,
+    PairCounts, Phase, PhaseChange, Population, Ramp, Selector, Target, TwinFate, TwinMark, WaveSize,
+    WaveState,
 };
 use berth_core::risk::RiskKinds;
 use berth_core::{
@@ -18,7 +19,8 @@ use crate::internal::disk_place::Place;
 use crate::internal::disk_wave_size::Size;
 use crate::internal::{
     DiskHubList, DiskMembers, DiskMigrationHead, DiskMigrationSpec, DiskNudge, DiskPhaseChange, DiskPlace,
-    DiskRamp, DiskSelector, DiskTrial, DiskTriple, DiskTurnedRoute, DiskWaveSize, DiskWaveState,
+    DiskRamp, DiskSelector, DiskTrial, DiskTriple, DiskTurnedRoute, DiskTwinMark, DiskWaveSize,
+    DiskWaveState,
 };
 use crate::nudge::{nudge_from_parts, nudge_parts};
 
@@ -355,6 +357,24 @@ pub fn decode_member_outcome(bytes: &[u8]) -> Result<MemberOutcome, CodecError> 
         [FORMAT, _, rest @ ..] => Err(CodecError::Trailing { type_name: TYPE_NAME, extra: rest.len() }),
         [found, ..] => Err(CodecError::Unknown { type_name: TYPE_NAME, found: u64::from(*found) }),
     }
+}
+
+pub fn encode_twin_mark(mark: TwinMark) -> Vec<u8> {
+    encode_versioned(&DiskTwinMark {
+        hub: mark.hub.0,
+        fate: u32::from(mark.fate as u8),
+        revision: mark.revision.0,
+    })
+}
+
+pub fn decode_twin_mark(bytes: &[u8]) -> Result<TwinMark, CodecError> {
+    const TYPE_NAME: &str = "twin mark";
+    let disk: DiskTwinMark = decode_versioned(TYPE_NAME, bytes)?;
+    Ok(TwinMark {
+        hub: HubNo(disk.hub),
+        fate: decode_enum(TYPE_NAME, disk.fate, TwinFate::from_byte)?,
+        revision: Revision(disk.revision),
+    })
 }
 
 /// Converts stored counts to an array. Counts that an older version did not write are zero.

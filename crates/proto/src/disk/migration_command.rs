@@ -16,10 +16,10 @@
 //! ```
 //! Any other action is a protobuf message.
 
-use berth_core::migration::Rollback;
+use berth_core::migration::{Rollback, TwinFate};
 use berth_core::{
-    BATCH_DEVICES_MAX, ChunkNo, DeviceId, Epoch, EvidenceSource, HubName, MemberEvent, MemberUpdate,
-    MigrationAction, MigrationNo, MigrationStep, Revision, StageChunk, WaveNo,
+    BATCH_DEVICES_MAX, ChunkNo, DeviceId, Epoch, EvidenceSource, HubName, HubNo, MarkTwins, MemberEvent,
+    MemberUpdate, MigrationAction, MigrationNo, MigrationStep, Revision, StageChunk, WaveNo,
 };
 use prost::Message;
 
@@ -28,10 +28,11 @@ use super::memo::{core_memo, disk_memo};
 use super::migration::{
     core_hub_list, core_nudge, core_risks, core_trial, disk_hub_list, disk_nudge, disk_trial,
 };
+use super::object::decode_enum;
 use super::traffic::{core_traffic_update, disk_traffic_update};
 use super::{ByteReader, CodecError, or_invalid, put_short_text, put_varint};
 use crate::internal::disk_migration_verb::Verb as DiskVerb;
-use crate::internal::{DiskFold, DiskMigrationVerb, DiskRollback};
+use crate::internal::{DiskFold, DiskMarkTwins, DiskMigrationVerb, DiskRollback};
 
 const TYPE_NAME: &str = "migration step";
 const FORM_STAGE: u8 = 1;
@@ -177,6 +178,11 @@ fn disk_action(action: &MigrationAction) -> Option<DiskVerb> {
         MigrationAction::Remember(memo) => DiskVerb::Remember(disk_memo(memo)),
         MigrationAction::RecordUnreadable(hubs) => DiskVerb::RecordUnreadable(disk_hub_list(hubs)),
         MigrationAction::Trial(trial) => DiskVerb::Trial(disk_trial(trial)),
+        MigrationAction::MarkTwins(MarkTwins { hub, fate, devices }) => DiskVerb::MarkTwins(DiskMarkTwins {
+            hub: hub.0,
+            fate: u32::from(*fate as u8),
+            devices: devices.iter().map(ToString::to_string).collect(),
+        }),
         MigrationAction::Accepting(_, action) => return disk_action(action),
         MigrationAction::Stage(_) | MigrationAction::UpdateMembers(_) => return None,
     })
@@ -215,6 +221,14 @@ fn core_verb(verb: DiskVerb) -> Result<MigrationAction, CodecError> {
         DiskVerb::Nudge(nudge) => MigrationAction::SetNudge(core_nudge(nudge)),
         DiskVerb::Remember(memo) => MigrationAction::Remember(core_memo(memo)?),
         DiskVerb::RecordUnreadable(hubs) => MigrationAction::RecordUnreadable(core_hub_list(hubs)),
+        DiskVerb::MarkTwins(DiskMarkTwins { hub, fate, devices }) => {
+            let devices = devices.iter().map(|id| or_invalid(TYPE_NAME, DeviceId::parse(id)));
+            MigrationAction::MarkTwins(MarkTwins {
+                hub: HubNo(hub),
+                fate: decode_enum(TYPE_NAME, fate, TwinFate::from_byte)?,
+                devices: devices.collect::<Result<_, _>>()?,
+            })
+        }
         DiskVerb::Trial(trial) => MigrationAction::Trial(core_trial(TYPE_NAME, &trial)?),
     })
 }

@@ -2,17 +2,18 @@
 
 use std::time::Duration;
 
-use berth_azure::dps::{AttestationKind, IndividualEnrollment, RegistrationState};
+use berth_azure::dps::{AttestationKind, IndividualEnrollment, RegistrationState, Substatus};
 use berth_azure::hub::{self, Twin};
 use berth_azure::id::{self, Etag};
 use berth_consensus::fence::{FenceError, WritePermit};
 use berth_core::member_check::EnrollmentPolicy;
 use berth_core::reconcile::{ObservedIdentity, ObservedRegistration};
-use berth_core::{DeviceId, HubName, RegistrationId, Scope};
+use berth_core::{DeviceId, HubName, RegistrationId, Scope, Timestamp};
 use futures_util::future::BoxFuture;
 
 use super::errors::{AzureApiError, unless_missing};
 use super::listing::{Cursor, EnrollmentRow, GroupRow, IdentityRow, Listing, RegistrationRow};
+use crate::node::budget::millis;
 
 /// Maximum enrollments per bulk request (DPS REST API, bulk enrollment operations).
 pub const BULK_WRITE_MAX: usize = 10;
@@ -93,6 +94,17 @@ pub trait AzureApi: Send + Sync + 'static {
         method: WriteMethod,
         permit: &'a MayWrite<'a>,
     ) -> AzureApiFuture<'a, SkippedWrites> {
+        unsupported("writes")
+    }
+
+    /// Writes one enrollment under its etag, or creates one that has none. Returns false if DPS has another version.
+    /// Calls `permit` as [`Self::write_enrollments`] does.
+    fn put_enrollment<'a>(
+        &'a self,
+        scope: &'a Scope,
+        enrollment: &'a IndividualEnrollment,
+        permit: &'a MayWrite<'a>,
+    ) -> AzureApiFuture<'a, bool> {
         unsupported("writes")
     }
 
@@ -248,6 +260,16 @@ impl RegistrationRecord {
     /// Returns the hub that the record names, even if the last registration failed.
     pub fn recorded_hub(&self) -> Option<HubName> {
         recorded_hub(&self.body)
+    }
+
+    /// Returns the time of the first registration since the record was last deleted.
+    pub fn created(&self) -> Option<Timestamp> {
+        Some(Timestamp(millis(self.body.created_date_time_utc?.since_unix()?)))
+    }
+
+    /// Returns true if DPS has brought a twin along to the record's hub, or has reset it.
+    pub fn has_replaced_twin(&self) -> bool {
+        matches!(self.body.substatus, Some(Substatus::Migrated | Substatus::Reset))
     }
 
     /// Returns false if the record names another device.

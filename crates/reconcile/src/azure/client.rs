@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use berth_azure::dps::{
-    self, AllocationPolicy, EnrollmentGroup, IndividualEnrollment, InitialTwin, ProvisioningStatus,
-    RegistrationState, RegistrationStatus, ReprovisionPolicy,
+    self, AllocationPolicy, EnrollmentGroup, IndividualEnrollment, ProvisioningStatus, RegistrationState,
+    RegistrationStatus, ReprovisionPolicy,
 };
 use berth_azure::hub::{self, DeviceStatus, MethodCall, TwinChange};
 use berth_azure::{
@@ -28,6 +28,7 @@ use super::api::{
 use super::enrollment_writer::{EnrollmentWriter, listed_hubs, parse_hubs};
 use super::errors::{AzureApiError, classify_error, classify_hub_error};
 use super::listing::{Cursor, EnrollmentRow, GroupRow, IdentityRow, Listing, PAGE_ROWS, RegistrationRow};
+use super::twins::TwinValues;
 use crate::node::config::{AzureConfig, LiveHubCredentials};
 use crate::node::scope_access::AllowedCredentials;
 
@@ -204,6 +205,23 @@ impl AzureApi for HttpAzureApi {
         })
     }
 
+    fn put_enrollment<'a>(
+        &'a self,
+        scope: &'a Scope,
+        enrollment: &'a IndividualEnrollment,
+        permit: &'a MayWrite<'a>,
+    ) -> AzureApiFuture<'a, bool> {
+        Box::pin(async move {
+            let service = self.dps(scope).await?;
+            let if_match = enrollment.etag.clone().map_or(IfMatch::Absent, IfMatch::Etag);
+            match service.within(permit()?.timeout).put_enrollment(enrollment, &if_match).await {
+                Ok(_) => Ok(true),
+                Err(error) if is_outdated(&error) => Ok(false),
+                Err(error) => Err(classify_error(error)),
+            }
+        })
+    }
+
     fn read_registration<'a>(
         &'a self,
         scope: &'a Scope,
@@ -237,11 +255,7 @@ impl AzureApi for HttpAzureApi {
             match service.within(permit()?.timeout).delete_registration(&azure_id, &if_match).await {
                 Ok(()) => Ok(true),
                 // DPS responds with 409 while the device registers.
-                Err(error)
-                    if error.details().is_some_and(|response| matches!(response.status, 404 | 409 | 412)) =>
-                {
-                    Ok(false)
-                }
+                Err(error) if is_outdated(&error) => Ok(false),
                 Err(error) => Err(classify_error(error)),
             }
         })
@@ -332,7 +346,7 @@ impl AzureApi for HttpAzureApi {
                 Ok(GroupRow {
                     name: group.enrollment_group_id.to_string(),
                     is_disabled: group.provisioning_status == Some(ProvisioningStatus::Disabled),
-                    has_initial_twin: group.initial_twin.as_ref().is_some_and(has_values),
+                    initial_twin: Arc::new(TwinValues::initial(group.initial_twin.as_ref())),
                     policy: group_policy(group),
                     newer_fields: group
                         .unknown
@@ -399,6 +413,10 @@ impl AzureApi for HttpAzureApi {
     }
 }
 
+fn is_outdated(error: &AzureError) -> bool {
+    error.details().is_some_and(|response| matches!(response.status, 404 | 409 | 412))
+}
+
 /// Returns the registration state that an enrollment contains.
 fn embedded_registration(
     azure_id: &id::RegistrationId,
@@ -429,13 +447,6 @@ fn group_policy(group: &EnrollmentGroup) -> EnrollmentPolicy {
         uses_webhook: group.allocation_policy == Some(AllocationPolicy::Custom),
         ..reprovisioning(group.reprovision_policy.as_ref())
     }
-}
-
-/// Returns true if the twin has a tag or a desired property. Keys that start with `$` are metadata.
-fn has_values(twin: &InitialTwin) -> bool {
-    let desired = twin.properties.as_ref().and_then(|properties| properties.desired.as_ref());
-    let mut parts = twin.tags.iter().chain(desired).filter_map(Value::as_object);
-    parts.any(|part| part.keys().any(|key| !key.starts_with('$')))
 }
 
 fn reprovisioning(policy: Option<&ReprovisionPolicy>) -> EnrollmentPolicy {

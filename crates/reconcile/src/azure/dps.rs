@@ -130,7 +130,7 @@ impl Azure {
         self.dps_gate(scope).call("delete registration", Priority::Immediate, delete).await
     }
 
-    fn permit_if(&self, is_wanted: bool) -> Result<WritePermit, FenceError> {
+    pub(super) fn permit_if(&self, is_wanted: bool) -> Result<WritePermit, FenceError> {
         if is_wanted { self.write_permit() } else { Err(FenceError::Superseded) }
     }
 

@@ -63,7 +63,7 @@ pub enum IdentityWrite {
 
 impl Azure {
     /// Unlike [`Self::check_credential`], this counts a credential that cannot be loaded.
-    pub(crate) fn has_credential(&self, hub: &Hub) -> bool {
+    pub fn has_credential(&self, hub: &Hub) -> bool {
         self.access.api.has_hub_credential(&hub.name)
     }
 
@@ -338,7 +338,7 @@ impl Azure {
         Gate::new(self, hub.name.as_str(), (BudgetKey::HubTwins(hub.no), self.node.quotas.twin_rate(hub)))
     }
 
-    fn at_hub<'a, T, F: Future<Output = Result<T, AzureApiError>> + Send>(
+    pub(super) fn at_hub<'a, T, F: Future<Output = Result<T, AzureApiError>> + Send>(
         &'a self,
         hub: &'a Hub,
         call: impl FnOnce(Service) -> F + Send + 'a,
@@ -367,7 +367,7 @@ fn activity(time: Option<berth_azure::Timestamp>) -> Option<Timestamp> {
     Some(Timestamp(millis(time?.since_unix()?)))
 }
 
-fn azure_id(device: &DeviceId) -> QueryResult<id::DeviceId> {
+pub(super) fn azure_id(device: &DeviceId) -> QueryResult<id::DeviceId> {
     id::DeviceId::new(device.as_str()).map_err(QueryError::permanent)
 }
 

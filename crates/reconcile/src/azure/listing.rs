@@ -1,9 +1,13 @@
 //! Pages of Azure's listings. Rows can be stale, so only a row that is newer than a mapping may move its device.
 
+use std::sync::Arc;
+
 use berth_core::member_check::EnrollmentPolicy;
 use berth_core::reconcile::{ObservedIdentity, ObservedRegistration};
 use berth_core::{DeviceId, HubName, RegistrationId};
 use xxhash_rust::xxh3::xxh3_64;
+
+use super::twins::TwinValues;
 
 /// Requested page size. IoT Hub allows at most 1,000. DPS documents no limit and may return fewer rows.
 pub const PAGE_ROWS: u32 = 1_000;
@@ -62,8 +66,7 @@ impl EnrollmentRow {
 pub struct GroupRow {
     pub name: String,
     pub is_disabled: bool,
-    /// The initial twin has a tag or a desired property.
-    pub has_initial_twin: bool,
+    pub initial_twin: Arc<TwinValues>,
     /// The fields that an update with `az` erases, because its API version lacks them.
     pub newer_fields: Vec<String>,
     pub allocation_policy: Option<String>,

@@ -3,13 +3,14 @@
 use std::time::Duration;
 
 use berth_core::allocation::AllocationRequest;
-use berth_core::hop::{Hop, Record};
-use berth_core::migration::Phase;
+use berth_core::hop::{Hop, OldTwin, Record};
+use berth_core::migration::{Phase, TwinFate};
 use berth_core::risk::{RiskKind, RiskKinds};
 use berth_core::{DeviceId, Hub, HubName, HubNo};
 use berth_store::machine::Snapshot;
 
 use super::allocate::Allocator;
+use crate::node::left_twins::left_twin;
 use crate::outcome::QueryResult;
 use crate::probes::hub_health::{HubHealth, ReadRules};
 
@@ -64,7 +65,18 @@ impl Allocator {
         };
         hop.enrollment.policy.resets_twin = request.resets_twin;
         hop.destination.health = health.of(topology, destination);
+        let left = left_twin(snapshot, device, destination).ok().flatten();
+        let old_twin =
+            match left.filter(|_| guarded.is_some() && record == Record::Origin).map(|left| left.fate) {
+                Some(TwinFate::Restored) => OldTwin::Safe,
+                // The leader is about to restore the twin, so accepting the loss of other twins must not release this member.
+                Some(TwinFate::Waits) if health.is_readable(origin.no) && health.is_readable(destination) => {
+                    return Some(origin.name.clone());
+                }
+                _ => OldTwin::Unprotected,
+            };
         let visit = Visit {
+            old_twin,
             health,
             device,
             origin,
@@ -91,6 +103,7 @@ struct Visit<'a> {
     device: &'a DeviceId,
     origin: &'a Hub,
     destination: HubNo,
+    old_twin: OldTwin,
     /// The leader has read both hubs, and has then instructed the member.
     is_checked: bool,
     /// See [`berth_core::migration::Migration::guarded`].
@@ -118,6 +131,7 @@ impl Visit<'_> {
         let hubs = (self.origin.no, self.destination);
         let readings = self.health.read_losses(self.device, hubs, origin, guarded, Vec::new).await?;
         readings.add_to(hop);
+        hop.old_twin = self.old_twin;
         Ok(hop.awaited(guarded, readings.unread.is_some()))
     }
 

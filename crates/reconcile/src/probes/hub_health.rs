@@ -92,7 +92,8 @@ impl HubHealth {
         }
     }
 
-    fn responds(&self, no: HubNo) -> Option<bool> {
+    /// Returns `None` until a probe has called the hub.
+    pub fn responds(&self, no: HubNo) -> Option<bool> {
         self.last_probe(no).responds
     }
 

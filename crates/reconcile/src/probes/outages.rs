@@ -1,11 +1,11 @@
-//! Watches the hubs that have devices, and the DPS instances that have failed a call.
+//! Watches the hubs that have devices or were evacuated, and the DPS instances that have failed a call.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use berth_core::hop::Health;
-use berth_core::{Hub, HubName, HubNo, RegistrationId, ScopeName, Topology};
+use berth_core::{Hub, HubName, HubNo, MigrationNo, RegistrationId, ScopeName, Topology};
 use futures_util::future::join_all;
 use futures_util::stream::{self, StreamExt};
 use parking_lot::Mutex;
@@ -62,6 +62,18 @@ impl Outages {
             }
         }
         outages
+    }
+
+    /// Returns each hub that is down and that an evacuation has emptied, with that evacuation.
+    pub fn evacuated(&self) -> Vec<(HubName, MigrationNo)> {
+        let snapshot = self.term.directory.newest();
+        let mut hubs = snapshot.migrations().evacuated_hubs(snapshot.topology(), self.term.clock.now_ms());
+        hubs.retain(|(hub, _)| {
+            let is_down = self.health.responds(hub.no) == Some(false)
+                && self.health.failed_probes(hub.no) >= FAILURES_MIN;
+            is_down && snapshot.hub_seats(hub.no).devices == 0
+        });
+        hubs.into_iter().map(|(hub, migration)| (hub.name.clone(), migration.head.no)).collect()
     }
 
     /// Returns each hub with devices at which the configured credential does not work.
@@ -137,8 +149,11 @@ impl Outages {
         let snapshot = self.term.directory.newest();
         let topology = snapshot.topology();
         let used = Vec::from_iter(topology.hubs().filter(|hub| snapshot.hub_seats(hub.no).devices > 0));
+        let evacuated = snapshot.migrations().evacuated_hubs(topology, self.term.clock.now_ms());
+        let emptied =
+            evacuated.iter().map(|(hub, _)| hub).filter(|hub| snapshot.hub_seats(hub.no).devices == 0);
         let is_failing = |no| self.health.failed_probes(no) > 0 || self.health.refused_probes(no) > 0;
-        let due = Vec::from_iter(used.iter().filter(|hub| probes_all || is_failing(hub.no)));
+        let due = Vec::from_iter(used.iter().chain(emptied).filter(|hub| probes_all || is_failing(hub.no)));
         stream::iter(due).for_each_concurrent(CONCURRENCY_MAX, |hub| self.health.probe(hub)).await;
 
         let down = used.iter().filter(|hub| self.is_down(topology, hub));

@@ -37,8 +37,8 @@ impl Api {
         let v1::GetObservationsRequest { migration: name, verdicts_only } = request.into_inner();
         let fresh = self.leader_read().await?;
         let leader = self.leader()?;
-        let mut response = v1::GetObservationsResponse::default();
-        response.header = Some(self.header(&fresh));
+        let mut response =
+            v1::GetObservationsResponse { header: Some(self.header(&fresh)), ..Default::default() };
         let findings = if name.is_empty() {
             response.verdicts = self.verdicts(&fresh.snapshot).await;
             if verdicts_only {
@@ -174,6 +174,7 @@ impl Api {
             drift: drift.map(|(_, entry)| entry.drift),
             registration_failure: leader.term.cache.registration_failure(device),
             connection: leader.connections.get(device, mapping.epoch),
+            returned_source: switched_by.and_then(|no| self.migrator.returned_source(snapshot, no)),
             switched_by,
             blocker,
             pending_move: self.pending_move(snapshot, device, &mapping),

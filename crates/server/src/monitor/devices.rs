@@ -1,9 +1,11 @@
 //! Reports devices that calls cannot reach: those that Azure has not seen at their mapped hub, and disabled ones.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use berth_core::migration::{Migration, Phase};
 use berth_core::{Timestamp, Topology, counted};
+use berth_io::az;
 use berth_migrate::MoveProblems;
 use berth_proto::kinds::ConditionKind;
 use berth_proto::v1::Condition;
@@ -83,6 +85,25 @@ pub(super) fn leader_conditions(problems: MoveProblems, topology: &Topology) -> 
         let problem = format!("hub {hub} with {} {}", counted(devices, "device"), health.observation());
         warning(ConditionKind::HubDown, hub.as_str(), problem, health.next_step())
     });
+    let evacuated = problems.evacuated_hubs.into_iter().take(OUTAGES_MAX).map(|(hub, no)| {
+        let problem = format!("hub {hub}, which migration {no} has evacuated, does not respond");
+        let fix = "keep it closed until it answers; if it is gone for good, forget the evacuation and delete the hub";
+        warning(ConditionKind::EvacuatedHubDown, hub.as_str(), problem, fix)
+    });
+    let returned = BTreeMap::from_iter(
+        problems.returned_hubs.into_iter().map(|(hub, no, way_back)| (hub, (no, way_back))),
+    );
+    let returned = returned.into_iter().take(HUBS_MAX).map(|(hub, (no, way_back))| {
+        let problem = format!("hub {hub}, which migration {no} has evacuated as lost, answers again");
+        let fix = format!("{way_back}; `berth migrate status {no}` shows any twin that is not restored");
+        warning(ConditionKind::HubReturned, hub.as_str(), problem, &fix)
+    });
+    let revocations = problems.open_revocations.into_iter().take(HUBS_MAX).map(|(hub, (device, cause))| {
+        let problem =
+            format!("the revoked device `{device}` may still connect to its old hub {hub}: {cause}");
+        let fix = format!("run `berth doctor`, or `{}`", az::disable_identity(hub.as_str(), device.as_str()));
+        warning(ConditionKind::RevocationOpen, hub.as_str(), problem, &fix)
+    });
     let lost_identities = problems.lost_identities.into_iter().take(OUTAGES_MAX).map(|(hub, devices)| {
         let problem = format!(
             "hub {hub} has no identity for about {} that DPS assigns to it",
@@ -110,6 +131,9 @@ pub(super) fn leader_conditions(problems: MoveProblems, topology: &Topology) -> 
         )
     });
     outages
+        .chain(revocations)
+        .chain(returned)
+        .chain(evacuated)
         .chain(refusing)
         .chain(scopes)
         .chain(lost_identities)
@@ -133,9 +157,10 @@ fn overdue_cut_over(migration: &Migration, now: Timestamp) -> Option<Condition> 
             "migration {no} has switched lookups to a hub at which Azure has not seen {members} of its members, so \
              calls to each unreachable member fail"
         );
-        let fix = format!(
-            "read the cause in `berth migrate status {no}`, then make the devices register again or roll it back"
-        );
+        // The source of an evacuation may be down. The leader's own condition says when it is back.
+        let next_step =
+            if migration.spec.is_evacuation() { "" } else { ", then make the devices register again or roll it back" };
+        let fix = format!("read the cause in `berth migrate status {no}`{next_step}");
         warning(ConditionKind::MigrationUnconfirmed, &no.to_string(), problem, &fix)
     })
 }

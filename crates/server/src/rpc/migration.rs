@@ -273,6 +273,7 @@ impl Api {
         let request = request.into_inner();
         let write = WriteContext::parse(actor, &request.request_id, &request.reason, request.validate_only)?;
         let no = parse_migration_name(&request.name)?;
+        self.unless_repeat(&write, self.check_forgetting(no, &request.accept).await)?;
         let (mut header, _) = self
             .propose_step(&write, &request.name, request.expected_revision, MigrationAction::Forget)
             .await?;

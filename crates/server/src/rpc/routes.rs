@@ -70,7 +70,7 @@ pub fn services(api: &Arc<Api>, cluster: &Arc<ClusterApi>) -> Services {
             client_streaming: plan_with_nudge;
         }),
         service!(api, ReconcileService {
-            unary: reconcile_device, list_drift, resolve_drift, start_sweep, get_sweep, cancel_sweep,
+            unary: reconcile_device, revoke_device, list_drift, resolve_drift, start_sweep, get_sweep, cancel_sweep,
                 resume_azure_writes, get_budget, grant_operations;
         }),
         service!(api, RemovalService {

@@ -255,7 +255,7 @@ fn read_migrations<M>(rows: &Root<M>) -> Result<Migrations, RowDamage> {
                     disk::decode_memo(value).map_err(codec_error)?,
                 ));
             }
-            MigrationRow::Chunk(..) | MigrationRow::Outcome(_) => {}
+            MigrationRow::Chunk(..) | MigrationRow::Outcome(_) | MigrationRow::Twin(_) => {}
         }
         Ok(())
     })?;

@@ -109,6 +109,8 @@ pub(crate) enum MigrationRow<'a> {
     Chunk(ChunkNo, u16),
     /// How a member left the migration, by device ID.
     Outcome(&'a [u8]),
+    /// The fate of a member's twin at its lost source, by device ID.
+    Twin(&'a [u8]),
 }
 
 /// `row kind u8 | migration u32 | fields of the row kind`
@@ -122,6 +124,7 @@ pub(crate) fn migration(no: MigrationNo, row: MigrationRow<'_>) -> Vec<u8> {
         MigrationRow::Chunk(..) => 6,
         MigrationRow::Outcome(_) => 7,
         MigrationRow::Memo(_) => 8,
+        MigrationRow::Twin(_) => 9,
     };
     let mut key = vec![kind];
     key.extend_from_slice(&no.0.to_be_bytes());
@@ -139,7 +142,7 @@ pub(crate) fn migration(no: MigrationNo, row: MigrationRow<'_>) -> Vec<u8> {
             key.extend_from_slice(&chunk.0.to_be_bytes());
             key.extend_from_slice(&piece.to_be_bytes());
         }
-        MigrationRow::Outcome(device) => key.extend_from_slice(device),
+        MigrationRow::Outcome(device) | MigrationRow::Twin(device) => key.extend_from_slice(device),
     }
     key
 }
@@ -165,6 +168,7 @@ pub(crate) fn parse_migration(key: &[u8]) -> Option<(MigrationNo, MigrationRow<'
             (MigrationRow::Chunk(ChunkNo(chunk), piece), rest)
         }
         7 => (MigrationRow::Outcome(rest), &rest[..0]),
+        9 => (MigrationRow::Twin(rest), &rest[..0]),
         _ => return None,
     };
     rest.is_empty().then_some((MigrationNo(no), row))

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use berth_core::doubt::Doubt;
-use berth_core::migration::{Chunk, MemberOutcome, Migrations};
+use berth_core::migration::{Chunk, MemberOutcome, Migrations, TwinMark};
 use berth_core::{
     ChunkNo, DeviceId, DeviceIdRef, HubNo, LabelSetNo, Labels, Mapping, MigrationNo, RegistrationId,
     Revision, ScopeNo, Seats, StampNo, Topology, View,
@@ -213,6 +213,14 @@ impl Snapshot {
         device: &DeviceId,
     ) -> Result<Option<MemberOutcome>, RowDamage> {
         view::member_outcome(&*self.root, migration, device.as_str().as_bytes())
+    }
+
+    pub fn twin_mark(
+        &self,
+        migration: MigrationNo,
+        device: &DeviceId,
+    ) -> Result<Option<TwinMark>, RowDamage> {
+        view::twin_mark(&*self.root, migration, device)
     }
 
     /// Returns why the mapped hub could lose a write to this device.

@@ -2,7 +2,7 @@
 
 use std::cell::Cell;
 
-use berth_core::migration::{Chunk, MemberOutcome, Migrations};
+use berth_core::migration::{Chunk, MemberOutcome, Migrations, TwinMark};
 use berth_core::{
     ChunkNo, DeviceId, HubNo, LabelSetNo, Labels, Mapping, MigrationNo, Registration, RegistrationId, Reply,
     RequestId, ScopeNo, Seats, StampNo, Timestamp, Topology, View,
@@ -173,10 +173,24 @@ pub(crate) fn member_outcome(
     no: MigrationNo,
     device: &[u8],
 ) -> Result<Option<MemberOutcome>, RowDamage> {
-    let key = keys::migration(no, MigrationRow::Outcome(device));
-    let row = rows.get(TableId::Migrations, keys::row_hash(&rows.key(), TableId::Migrations, &key), &key);
-    let decoded = row.map(|row| disk::decode_member_outcome(&row)).transpose();
-    decoded.map_err(|e| RowDamage::new(TableId::Migrations, e))
+    member_row(rows, &keys::migration(no, MigrationRow::Outcome(device)), disk::decode_member_outcome)
+}
+
+pub(crate) fn twin_mark(
+    rows: &impl RowSource,
+    no: MigrationNo,
+    device: &DeviceId,
+) -> Result<Option<TwinMark>, RowDamage> {
+    member_row(rows, &keys::migration(no, MigrationRow::Twin(keys::device(device))), disk::decode_twin_mark)
+}
+
+fn member_row<T>(
+    rows: &impl RowSource,
+    key: &[u8],
+    decode: fn(&[u8]) -> Result<T, disk::CodecError>,
+) -> Result<Option<T>, RowDamage> {
+    let row = rows.get(TableId::Migrations, keys::row_hash(&rows.key(), TableId::Migrations, key), key);
+    row.map(|row| decode(&row)).transpose().map_err(|e| RowDamage::new(TableId::Migrations, e))
 }
 
 /// Devices registered as `id`, each with its scope and mapping.
@@ -298,6 +312,10 @@ impl<R: RowSource> View for RowView<'_, R> {
 
     fn member_outcome(&self, migration: MigrationNo, device: &DeviceId) -> Option<MemberOutcome> {
         self.record_damage(member_outcome(self.rows, migration, keys::device(device)))
+    }
+
+    fn twin_mark(&self, migration: MigrationNo, device: &DeviceId) -> Option<TwinMark> {
+        self.record_damage(twin_mark(self.rows, migration, device))
     }
 
     fn reply(&self, id: &RequestId) -> Option<Reply> {

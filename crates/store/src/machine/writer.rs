@@ -394,14 +394,7 @@ pub(super) fn write_migration(
         }
         MigrationChange::History(no, index, entry) => {
             let key = keys::migration(*no, MigrationRow::History(*index));
-            match entry {
-                Some(entry) => {
-                    put(working, table, &key, &disk::encode_phase_change(entry))?;
-                }
-                None => {
-                    remove(working, table, &key);
-                }
-            }
+            put_or_remove(working, &key, entry.as_ref().map(disk::encode_phase_change))?;
         }
         MigrationChange::Memo(no, index, memo) => {
             put(working, table, &keys::migration(*no, MigrationRow::Memo(*index)), &disk::encode_memo(memo))?;
@@ -415,17 +408,29 @@ pub(super) fn write_migration(
         MigrationChange::Chunk(no, chunk, None) => return drop_chunk(working, *no, *chunk),
         MigrationChange::Outcome(no, device, outcome) => {
             let key = keys::migration(*no, MigrationRow::Outcome(keys::device(device)));
-            match outcome {
-                Some(outcome) => put(working, table, &key, &disk::encode_member_outcome(*outcome))?,
-                None => {
-                    remove(working, table, &key);
-                }
-            }
-            return Ok(());
+            return put_or_remove(working, &key, outcome.map(disk::encode_member_outcome));
+        }
+        MigrationChange::Twin(no, device, mark) => {
+            let key = keys::migration(*no, MigrationRow::Twin(keys::device(device)));
+            return put_or_remove(working, &key, mark.map(disk::encode_twin_mark));
         }
         MigrationChange::Drop(no) => drop_migration(working, meta, *no),
     }
     Arc::make_mut(&mut meta.migrations).apply(change);
+    Ok(())
+}
+
+fn put_or_remove(
+    working: &mut WorkingSet<'_, MachineMeta>,
+    key: &[u8],
+    value: Option<Vec<u8>>,
+) -> Result<(), ApplyError> {
+    match value {
+        Some(value) => put(working, TableId::Migrations, key, &value)?,
+        None => {
+            remove(working, TableId::Migrations, key);
+        }
+    }
     Ok(())
 }
 
@@ -447,7 +452,7 @@ fn drop_chunk(
     Ok(())
 }
 
-/// Removes a migration's remaining rows. Its chunks and member outcomes were removed earlier.
+/// Removes a migration's remaining rows. Its chunks and the rows of its members were removed earlier.
 fn drop_migration(working: &mut WorkingSet<'_, MachineMeta>, meta: &MachineMeta, no: MigrationNo) {
     let Some(migration) = meta.migrations.get(no) else { return };
     let waves = (0u16..).zip(&migration.waves).map(|(index, wave)| (berth_core::WaveNo(index), wave));

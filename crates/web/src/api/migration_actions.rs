@@ -17,7 +17,7 @@ use super::{Endpoint, Route, delete, post};
 use crate::problem::Problem;
 use crate::queries::ListPlanner;
 use crate::rpc::path;
-use crate::staging;
+use crate::{input, staging};
 
 pub(super) fn routes() -> Vec<Route> {
     let seal = |Empty {}| Action::Seal;
@@ -27,7 +27,6 @@ pub(super) fn routes() -> Vec<Route> {
     let resume = |ResumeBody { accept }| Action::Resume { accept };
     let cancel = |Empty {}| Action::Cancel;
     let complete = |CompleteBody { stragglers }| Action::Complete { stragglers_max: stragglers };
-    let forget = |Empty {}| Action::Forget;
     vec![
         Route::new(
             post("/v1/migrations/{number}/stage", STAGE_MIGRATION),
@@ -89,12 +88,13 @@ pub(super) fn routes() -> Vec<Route> {
             "Complete a migration",
             complete,
         ),
-        action(
+        Route::new(
             delete("/v1/migrations/{number}", path::<v1::ForgetMigrationRequest>()),
             "forgetMigration",
             "Delete a migration that has ended",
             forget,
-        ),
+        )
+        .obeys(&[IF_MATCH]),
     ]
 }
 
@@ -130,6 +130,17 @@ inputs! {
     struct ResumeBody {
         /// Further kinds of risk that the move may take. With this field, the migration need not be paused.
         accept: Vec<String>,
+    }
+
+    #[derive(Default)]
+    #[serde(default)]
+    struct ForgetQuery {
+        /// Checks the request and writes nothing.
+        dry_run: bool,
+        /// Recorded in the audit log. At most 256 bytes.
+        reason: String,
+        /// The kinds of loss at a lost source to accept, separated by commas.
+        accept: String,
     }
 
     #[derive(Default)]
@@ -192,6 +203,16 @@ async fn run(call: Call, write: Write, action: Action) -> Result<Versioned<Migra
     };
     let outcome = action.run(&call.rpc, context.clone()).await?;
     Ok(reply(&context, &outcome, None, plan, review))
+}
+
+async fn forget(
+    call: Call,
+    query: ForgetQuery,
+    Empty {}: Empty,
+) -> Result<Versioned<MigrationAction>, Problem> {
+    let ForgetQuery { dry_run, reason, accept } = query;
+    let accept = Vec::from_iter(input::words(&accept).map(|kind| kind.to_string()));
+    run(call, Write { dry_run, reason }, Action::Forget { accept }).await
 }
 
 async fn stage(call: Call, write: Write, body: StageBody) -> Result<Versioned<MigrationAction>, Problem> {

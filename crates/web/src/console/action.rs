@@ -6,10 +6,13 @@
 use std::num::NonZeroU32;
 
 use berth_json::azure_advice::STATUS_WARNING;
+use berth_json::cluster::outage;
 use berth_json::device::{Assigned, departure_warning};
 use berth_json::migration::Place;
 use berth_json::names;
+use berth_json::plan::Plan;
 use berth_json::reconcile::describe_end;
+use berth_json::risk::RiskKind;
 use berth_ops::review::Review;
 use berth_ops::start::{Disconnect, NewMove, Request};
 use berth_proto::v1;
@@ -26,6 +29,8 @@ use crate::problem::Problem;
 use crate::queries::ListPlanner;
 use crate::rpc::path;
 use crate::{input, queries};
+
+const SOURCE_LOST: &str = "The source is lost";
 
 #[derive(Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
@@ -232,6 +237,14 @@ async fn set_state(
 ) -> Result<Proposal, Problem> {
     let place = parse_place("id", &query.id)?;
     let (title, back) = (format!("{button} {}", place.name()), place_link(&place));
+    let mut hubs = queries::capacity(&visit.rpc, "").await?.hubs;
+    hubs.retain(|hub| match &place {
+        Place::Hub(name) => hub.name == *name,
+        Place::Stamp(name) => hub.stamp == *name,
+    });
+    let outages = hubs.iter().filter_map(|hub| outage(&visit.overview.status, &hub.name));
+    let outages =
+        Vec::from_iter(outages.filter(|_| state == v1::AcceptState::Active).map(|down| down.problem.clone()));
     let target = Some(match place {
         Place::Hub(name) => Target::Hub(name),
         Place::Stamp(name) => Target::Stamp(name),
@@ -244,7 +257,9 @@ async fn set_state(
             (true, v1::AcceptState::Active) => "It accepts new devices again.",
             (true, _) => "It keeps its devices and accepts no new ones.",
         };
-        Done { effect: html! { p { (effect) } }, next: Some(back.clone()) }
+        let warning =
+            widgets::messages(Tone::Bad, "New devices would be placed on a hub that is down", &outages);
+        Done { effect: html! { (warning) p { (effect) } }, next: Some(back.clone()) }
     });
     Ok(Proposal { title, button, is_dangerous: false, back, options: None, result: Some(result) })
 }
@@ -279,7 +294,7 @@ async fn evacuate(visit: &Visit, query: &Query, change: Change) -> Result<Propos
         let planner = ListPlanner::without_list(&visit.rpc);
         let planned = new.plan(&planner).await;
         let prediction = match &planned {
-            Ok(response) => plan::show(&planner.describe(response).await?),
+            Ok(response) => show_evacuation(planner.describe(response).await?),
             Err(_) => widgets::review("Effect on devices", &Review::of_plan(&planned)),
         };
         let effect = html! {
@@ -295,10 +310,27 @@ async fn evacuate(visit: &Visit, query: &Query, change: Change) -> Result<Propos
     let options = Some(html! {
         (place_select(("to", "Target"), &query.to, &queries::capacity(&visit.rpc, "").await?, true))
         (nudge_fields(query))
-        (widgets::checkbox("source_lost", "The source is lost: let devices register without it, and without their twins", query.source_lost))
+        (widgets::checkbox("source_lost", &format!("{SOURCE_LOST}: let devices register without it, and restore their twins when it answers"), query.source_lost))
         (widgets::checkbox("overcommit", "Exceed the target's hard limit if necessary", query.overcommit))
     });
     Ok(Proposal { title, button: "Evacuate", is_dangerous: true, back, options, result })
+}
+
+/// Puts the one decision first that an evacuation of a hub that is down needs.
+fn show_evacuation(mut plan: Plan) -> Markup {
+    let is_down = plan.risks.iter().any(|risk| risk.is(RiskKind::OriginDown));
+    // Each read of such a hub has failed, and those errors would bury the advice.
+    plan.risks.retain(|risk| !is_down || !(risk.is(RiskKind::OriginDown) || risk.is(RiskKind::NotChecked)));
+    let frees_others = plan.members == 0 && plan.risks.iter().any(|risk| risk.is(RiskKind::OpenMigration));
+    html! {
+        @if is_down {
+            (widgets::notice(Tone::Bad, "The source is down", html! {
+                p { "DPS may move no device until it is back, and Berth cannot check the devices there. To move them now, tick “" (SOURCE_LOST) "” above." }
+            }))
+        }
+        @if frees_others { p { "An open migration has already switched the source's devices, so this one has no members of its own." } }
+        (plan::show(&plan))
+    }
 }
 
 pub(super) fn nudge_fields(query: &Query) -> Markup {

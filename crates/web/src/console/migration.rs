@@ -76,8 +76,10 @@ pub(super) async fn show(visit: &Visit) -> Result<View, Problem> {
     let returns = Returns::of(&migration);
     let pending = pending_members(&migration);
     let details = html! { (phase_badge(&migration)) (route(&migration)) };
-    let actions =
-        html! { @if visit.can_operate() { (migration_action::buttons(&migration, blocker.as_ref())) } };
+    let actions = html! { @if visit.can_operate() {
+        (migration_action::lost_source_button(visit, &migration).unwrap_or_default())
+        (migration_action::buttons(&migration, blocker.as_ref()))
+    } };
     let member_list =
         |tab: &str, label: &str| html! { a href=(link("members", &[("id", id), ("show", tab)])) { (label) } };
     let with_buttons = |texts: Vec<String>| {
@@ -190,7 +192,7 @@ fn settings(migration: &v1::Migration, spec: &v1::MigrationSpec) -> Markup {
         @if !ramp.nudge_method.is_empty() { (fact("Nudge method", &ramp.nudge_method)) }
         @if !ramp.nudge_property.is_empty() { (fact("Nudge property", &ramp.nudge_property)) }
         @if migration.disconnect_seconds > 0 { (fact("Disconnect", text::duration(migration.disconnect_seconds.into()))) }
-        @if spec.source_lost { (fact("Source lost", "Devices register as new, with their initial twin")) }
+        @if spec.source_lost { (fact("Source lost", "Devices register as new, and get their twins when the source answers")) }
         @if spec.cordon_source { (fact("Source", "Cordoned by this migration")) }
         @if migration.without_lever > 0 { (fact("Without DPS control", text::counted(migration.without_lever, "member"))) }
         @for key in &spec.routes { (fact("Route", key)) }

@@ -3,11 +3,14 @@
 use std::num::NonZeroU32;
 
 use berth_json::format::text;
-use berth_json::migration::{is_cut_over, is_listed, number, wave_members};
+use berth_json::migration::{
+    Place, is_cut_over, is_evacuation, is_listed, is_source_lost, number, selector, wave_members,
+};
 use berth_json::next_steps::{can_follow, pending_members, should_follow, uncordon_command};
-use berth_json::risk::{Risk, RiskKinds};
+use berth_json::risk::{Risk, RiskKind, RiskKinds};
 use berth_ops::action::{Action, Context, NudgeInput, RollbackInput, next_wave};
 use berth_ops::review::{Review, Unaccepted};
+use berth_proto::kinds::ConditionKind;
 use berth_proto::method::STAGE_MIGRATION;
 use berth_proto::v1;
 use http::StatusCode;
@@ -57,9 +60,40 @@ fn has_button(migration: &v1::Migration, verb: Verb) -> bool {
             pending_members(migration) > 0
                 && !matches!(migration.phase(), Phase::Completing | Phase::Cancelling)
         }
-        Verb::RollBack if can_follow(migration) => true,
+        Verb::RollBack if can_follow(migration) || is_following(migration) => true,
         _ => migration.next_steps.contains(&verb.into()) && !(verb == Verb::Stage && is_listed(migration)),
     }
+}
+
+/// Returns true during the rollback of a cut-over that follows its devices, and could still switch their lookups.
+fn is_following(migration: &v1::Migration) -> bool {
+    migration.phase() == Phase::RollingBack && migration.follows_devices && !migration.leaves_stragglers
+}
+
+/// Offers a second evacuation that declares the source lost, if the first one cannot move its devices without that.
+pub(super) fn lost_source_button(visit: &Visit, migration: &v1::Migration) -> Option<Markup> {
+    let spec = migration.spec.as_ref()?;
+    let source = selector(spec)?;
+    let is_down = |condition: &v1::Condition| {
+        condition.kind == ConditionKind::MigrationHubDown
+            && (source.hub.is_empty() || condition.subject == source.hub)
+    };
+    let is_running = matches!(migration.phase(), Phase::Moving | Phase::Settling);
+    if !is_evacuation(migration)
+        || spec.source_lost
+        || !is_running
+        || !visit.overview.status.conditions.iter().any(is_down)
+    {
+        return None;
+    }
+    let from =
+        if source.hub.is_empty() { format!("stamp:{}", source.stamp) } else { format!("hub:{}", source.hub) };
+    let to = match Place::from_message(spec.target.as_ref()?)? {
+        Place::Hub(name) => format!("hub:{name}"),
+        Place::Stamp(name) => format!("stamp:{name}"),
+    };
+    let query = [("do", "evacuate"), ("id", &from), ("to", &to), ("source_lost", "true")];
+    Some(widgets::action("Declare the source lost", "danger", &query))
 }
 
 /// Replaces each command of a message with the name of the button that does the same, if the caller has buttons.
@@ -93,7 +127,7 @@ pub(super) fn buttons(migration: &v1::Migration, blocker: Option<&Risk>) -> Mark
     html! { @if !unaccepted.is_empty() { (widgets::action(ACCEPT, "danger", &accept)) }
     @for (verb, name, label, class, _) in VERBS.into_iter().filter(|(verb, ..)| has_button(migration, *verb)) {
         @let query = [("do", name), ("id", number(&migration.name)), ("seen", &seen), ("follow", "true")];
-        @let follows = verb == Verb::RollBack && (should_follow(migration) || can_follow(migration));
+        @let follows = verb == Verb::RollBack && ((should_follow(migration) && !is_source_lost(migration) && !is_following(migration)) || can_follow(migration));
         (widgets::action(label, class, &query[..3 + usize::from(follows)]))
     } }
 }
@@ -293,7 +327,9 @@ fn describe(
             (Some(Action::Cancel), "The migration ends and releases its reserved capacity.".to_owned())
         }
         Verb::RollBack => {
-            let (name, label, is_set) = match is_cut_over(migration) || can_follow(migration) {
+            let switches_by_default =
+                is_cut_over(migration) && !is_source_lost(migration) && !is_following(migration);
+            let (name, label, is_set) = match switches_by_default || can_follow(migration) {
                 true => ("follow", "Let lookups follow each device home", query.follow),
                 false => (
                     "now",
@@ -302,7 +338,7 @@ fn describe(
                 ),
             };
             options = Some(html! { (widgets::checkbox(name, label, is_set)) (nudge_options) });
-            let effect = match is_cut_over(migration) && !query.follow || query.now {
+            let effect = match switches_by_default && !query.follow || query.now {
                 true => "Lookups switch back to the source now, and Berth restores the enrollments.",
                 false => "All members return to their source hubs. Each lookup follows its device.",
             };
@@ -334,6 +370,11 @@ fn describe(
             (Some(Action::Complete { stragglers_max: allowed }), effect)
         }
         Verb::Forget => {
+            if is_evacuation(migration) && accepted.is_empty() {
+                let losses =
+                    RiskKinds::of(&[RiskKind::TwinNotCarried, RiskKind::Revoked, RiskKind::LeftBehind]);
+                options = Some(accept_option(accepted, losses));
+            }
             let mut effect =
                 "Berth deletes the migration's history and member list. No device moves.".to_owned();
             if let Some(outcomes) = migration.outcomes.filter(|outcomes| outcomes.stragglers > 0) {
@@ -342,7 +383,7 @@ fn describe(
                     counted(outcomes.stragglers, "straggler")
                 );
             }
-            (Some(Action::Forget), effect)
+            (Some(Action::Forget { accept }), effect)
         }
     };
     let keeps_cordon = matches!(verb, Verb::Cancel | Verb::RollBack) && uncordon_command(migration).is_some();

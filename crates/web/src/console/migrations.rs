@@ -186,6 +186,12 @@ fn member_row(migration: &v1::Migration, member: &v1::MigrationMember) -> Row {
     };
     let waiting = Reason::of(migration, member).map(|reason| reason.text).unwrap_or_default();
     let reason = names::describe_straggler(member.straggler_reason()).unwrap_or(&waiting);
-    let state = html! { (words(state)) @if !reason.is_empty() { small { (widgets::message(reason)) } } };
+    let state = html! {
+        (words(state))
+        @if !reason.is_empty() { small { (widgets::message(reason)) } }
+        @if member.twin != 0 {
+            small { "Twin: " (words(names::member_twin(member.twin)).to_lowercase()) ". " (widgets::message(&member.twin_reason)) }
+        }
+    };
     row(&[&object("device", &member.device_id), &member.wave, &state, &member.from, &member.to])
 }

@@ -173,11 +173,20 @@ pub(super) fn conditions(conditions: &[v1::Condition], limit: usize) -> Markup {
 /// Links to the hub of a condition. A condition about a migration has the link in its fix.
 fn subject_link(condition: &v1::Condition) -> Markup {
     use ConditionKind::{
-        DevicesDisabled, HubCredentialRefused, HubDown, HubEmptied, MigrationHubDown, PlaceFull,
+        DevicesDisabled, EvacuatedHubDown, HubCredentialRefused, HubDown, HubEmptied, HubReturned,
+        MigrationHubDown, PlaceFull,
     };
-    let href = if [HubDown, HubEmptied, HubCredentialRefused, MigrationHubDown, DevicesDisabled]
-        .iter()
-        .any(|kind| condition.kind == *kind)
+    let href = if [
+        HubDown,
+        EvacuatedHubDown,
+        HubReturned,
+        HubEmptied,
+        HubCredentialRefused,
+        MigrationHubDown,
+        DevicesDisabled,
+    ]
+    .iter()
+    .any(|kind| condition.kind == *kind)
     {
         link("hub", &[("id", &condition.subject)])
     } else if condition.kind == PlaceFull {

@@ -268,9 +268,13 @@ impl<V: View> StepContext<'_, V> {
         let has_early_moves = self.view.feature_level() >= levels::EARLY_MOVES;
         let is_released = member.wave.0 < self.migration.head.released;
         let follows = self.migration.head.follows_devices;
+        // A rollback that has followed the devices can become immediate, and then no flip returns its members.
+        let is_reset = self.migration.head.returns_at_once && self.view.feature_level() >= levels::LEFT_TWINS;
         // Otherwise only flips move the member.
-        let moves_singly =
-            self.migration.spec.mode == Mode::Handover || has_early_moves && !is_released || follows;
+        let moves_singly = self.migration.spec.mode == Mode::Handover
+            || has_early_moves && !is_released
+            || follows
+            || is_reset;
         let is_rolling_back = self.phase() == Phase::RollingBack;
         let is_immediate_rollback =
             self.migration.is_immediate_rollback() && (moves_singly || self.migration.head.returns_at_once);
@@ -435,11 +439,13 @@ impl<V: View> StepContext<'_, V> {
             let dropped = vec![MigrationChange::Drop(migration)];
             return Ok((outcome, Delta { migrations: dropped, ..Delta::default() }));
         };
-        if let Some(chunk) = self.view.chunk(self.no(), last) {
-            let devices = chunk.members.into_iter().map(|(device, _)| device);
-            let with_outcome = devices.filter(|device| self.view.member_outcome(self.no(), device).is_some());
-            let deletes = with_outcome.map(|device| MigrationChange::Outcome(self.no(), device, None));
-            draft.delta.migrations.extend(deletes);
+        for (device, _) in self.view.chunk(self.no(), last).into_iter().flat_map(|chunk| chunk.members) {
+            if self.view.twin_mark(self.no(), &device).is_some() {
+                draft.delta.migrations.push(MigrationChange::Twin(self.no(), device.clone(), None));
+            }
+            if self.view.member_outcome(self.no(), &device).is_some() {
+                draft.delta.migrations.push(MigrationChange::Outcome(self.no(), device, None));
+            }
         }
         draft.delta.migrations.push(MigrationChange::Chunk(self.no(), last, None));
         if let Some(head) = draft.ledger.head(self.no()) {
@@ -484,7 +490,7 @@ fn final_outcome(phase: Phase, member: &Member, is_at_target: bool) -> MemberOut
     }
 }
 
-fn check_size(count: usize) -> Result<(), Rejection> {
+pub(super) fn check_size(count: usize) -> Result<(), Rejection> {
     if (1..=BATCH_DEVICES_MAX).contains(&count) {
         return Ok(());
     }

@@ -177,8 +177,11 @@ impl<'v, V: View> StepContext<'v, V> {
             return Err(self.invalid("lookups cannot both return at once and follow the devices".to_owned()));
         }
         let head = &self.migration.head;
+        let follows = self.migration.rollback_follows(rollback);
         match head.paused_in.unwrap_or(self.phase()) {
             Phase::Moving | Phase::Settling => {}
+            // The target may be down, and lookups would name it until its devices have registered at the source.
+            Phase::RollingBack if rollback.at_once && self.may_stop_following() => {}
             Phase::RollingBack
                 if rollback.follows && self.migration.is_immediate_rollback() && !head.leaves_stragglers => {}
             Phase::Planned | Phase::Staging | Phase::Staged => {
@@ -194,17 +197,25 @@ impl<'v, V: View> StepContext<'v, V> {
         let mut switched = Vec::new();
         if let Some(head) = draft.ledger.head(self.no()) {
             head.returns_at_once |= rollback.at_once;
-            head.follows_devices = rollback.follows;
+            head.follows_devices = follows;
             switched = std::mem::take(&mut head.switched_routes);
         }
         self.restore_routes(&mut draft, switched);
         self.clear_traffic_errors(&mut draft);
+        // Once members have returned singly, a flip would send those to the target again.
+        let flips = !follows && self.phase() != Phase::RollingBack;
         for (wave, at) in self.migration.waves.iter().zip(0u16..) {
-            if wave.state.flips % 2 == 1 && !rollback.follows {
+            if wave.state.flips % 2 == 1 && flips {
                 draft.ledger.flip(self.no(), WaveNo(at), self.now);
             }
         }
         self.accept(draft, Vec::new())
+    }
+
+    fn may_stop_following(&self) -> bool {
+        self.view.feature_level() >= levels::LEFT_TWINS
+            && !self.migration.is_immediate_rollback()
+            && !self.migration.head.leaves_stragglers
     }
 
     pub(super) fn settle(&self) -> DecideResult {

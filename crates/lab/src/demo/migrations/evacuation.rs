@@ -82,9 +82,7 @@ pub(super) async fn run(
     let nudge = NudgeInput { method: Some("reprovision".to_owned()), ..NudgeInput::default() };
     let context =
         Context { name: fleet_evacuation.clone(), reason: reason("the hub is back"), ..Context::default() };
-    // The lost hub still has the fleet's old identities.
-    let accept = vec!["TWIN_OVERWRITTEN".to_owned()];
-    Action::RollBack(RollbackInput { now: false, follow: true, nudge: Some(nudge), accept })
+    Action::RollBack(RollbackInput { now: false, follow: true, nudge: Some(nudge), accept: Vec::new() })
         .run(cluster, context)
         .await?;
     let home =

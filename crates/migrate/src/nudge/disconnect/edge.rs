@@ -9,7 +9,7 @@ use berth_io::az;
 use berth_reconcile::{Priority, QueryResult};
 
 use super::Disconnects;
-use super::registry::{IdentityPair, is_complete};
+use super::registry::IdentityPair;
 
 /// A hub allows 20 calls a minute for configurations.
 const DEPLOYMENTS_TTL_MS: u64 = 60_000;
@@ -30,7 +30,7 @@ impl Disconnects {
         old: &Hub,
         new: &Hub,
     ) -> QueryResult<Option<Hindrance>> {
-        let Some(identity) = identities.old().filter(|identity| is_complete(identity)) else {
+        let Some(identity) = identities.old().filter(|identity| identity.is_complete()) else {
             return Ok(Some(NO_KEYS));
         };
         let is_edge = identity.capabilities.as_ref().is_some_and(|capabilities| capabilities.iot_edge);

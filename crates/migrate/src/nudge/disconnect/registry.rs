@@ -1,6 +1,6 @@
 //! Performs the steps of a disconnect at the hubs.
 
-use berth_azure::hub::{AuthenticationKind, DeviceStatus, Identity, MOVE_MARKER};
+use berth_azure::hub::{DeviceStatus, Identity, MOVE_MARKER};
 use berth_core::disconnect::{DisconnectStep, Side, StepResult};
 use berth_core::member_check::Hindrance;
 use berth_core::reconcile::ObservedIdentity;
@@ -92,7 +92,7 @@ impl<'a> IdentityPair<'a> {
     ) -> QueryResult<StepResult> {
         let body = &mut self.bodies[side as usize];
         // A write without the keys would replace them, and lock the device out.
-        let Some(complete) = body.clone().filter(is_complete) else {
+        let Some(complete) = body.clone().filter(Identity::is_complete) else {
             return Err(QueryError::permanent(
                 "the hub returned an identity without its etag or keys; give the credential RegistryWrite",
             ));
@@ -110,17 +110,6 @@ impl<'a> IdentityPair<'a> {
             IdentityWrite::Conflict => Ok(StepResult::Conflict),
         }
     }
-}
-
-/// Returns true if writing the identity back is conditional and keeps its keys.
-pub(super) fn is_complete(identity: &Identity) -> bool {
-    let keeps_keys = identity.authentication.as_ref().is_some_and(|authentication| {
-        let keys =
-            authentication.symmetric_key.iter().flat_map(|keys| [&keys.primary_key, &keys.secondary_key]);
-        authentication.kind.as_ref().is_some_and(|kind| *kind != AuthenticationKind::Sas)
-            || keys.flatten().filter(|key| !key.expose().is_empty()).count() == 2
-    });
-    keeps_keys && identity.etag.is_some()
 }
 
 impl Disconnects {

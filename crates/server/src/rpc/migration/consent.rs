@@ -2,9 +2,10 @@
 
 use berth_core::migration::{MigrationSpec, Nudge, Phase};
 use berth_core::risk::RiskKinds;
-use berth_core::{Command, MigrationAction, levels};
+use berth_core::{Command, MigrationAction, MigrationNo, levels};
 use berth_proto::error::ApiError;
 use berth_proto::v1::ErrorReason;
+use berth_reconcile::overloaded_error;
 use tonic::Code;
 
 use super::parse_migration_name;
@@ -62,6 +63,25 @@ impl Api {
             }
             None => action,
         })
+    }
+
+    /// Fails if only this migration lets Berth look after something at a lost hub, unless `accept` has its kind.
+    pub(super) async fn check_forgetting(&self, no: MigrationNo, accept: &[String]) -> Result<(), ApiError> {
+        let accepted = parse_kinds(accept)?;
+        let snapshot = self.directory.barrier().await?.snapshot;
+        // An open migration is refused for a plainer reason.
+        if snapshot.migrations().get(no).is_none_or(|migration| !migration.head.phase.is_terminal()) {
+            return Ok(());
+        }
+        let losses =
+            self.migrator.losses_of_forgetting(no, accepted).await.map_err(|_| overloaded_error())?;
+        if losses.is_empty() {
+            return Ok(());
+        }
+        let kinds = accepted | losses.iter().map(|loss| loss.kind).collect();
+        let texts = Vec::from_iter(losses.into_iter().map(|loss| loss.text)).join("; ");
+        let message = format!("migration {no} is still needed: {texts}; keep it, or add --accept {kinds}");
+        Err(ApiError::with_reason(Code::FailedPrecondition, ErrorReason::RiskNotAccepted, message))
     }
 }
 

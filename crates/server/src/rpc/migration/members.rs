@@ -4,9 +4,11 @@ use std::collections::BTreeSet;
 
 use berth_consensus::directory::data_loss;
 use berth_core::member_check::{MoveState, RETIRED};
-use berth_core::{ChunkNo, Mapping, MigrationNo};
+use berth_core::migration::TwinFate;
+use berth_core::{ChunkNo, HubNo, Mapping, MigrationNo};
 use berth_edge::listener::Holder;
 use berth_edge::scan_pool;
+use berth_migrate::twin_fate;
 use berth_proto::convert::{Consistency, Violations, member_message, member_phase_from, parse_enum};
 use berth_proto::error::ApiError;
 use berth_proto::v1;
@@ -96,7 +98,9 @@ impl Api {
         }
         let cursor = from.map(|token| ScanCursor { page: token.page, row: token.row }).unwrap_or_default();
         let snapshot = fresh.snapshot.clone();
-        let task = move || scan_members(&snapshot, no, &filter, cursor, count as usize);
+        let hubs = snapshot.topology().hubs().filter(|hub| self.reconciler.has_credential(hub));
+        let credentials = BTreeSet::from_iter(hubs.map(|hub| hub.no));
+        let task = move || scan_members(&snapshot, no, &filter, &credentials, cursor, count as usize);
         let (mut members, next) = scan_pool::run(task).await?.map_err(|damage| data_loss(&damage))?;
         let pending = members.iter_mut().filter(|row| row.is_pending).map(|row| &mut row.member).collect();
         self.add_block_reasons(pending).await;
@@ -130,12 +134,15 @@ fn scan_members(
     snapshot: &Snapshot,
     no: MigrationNo,
     filter: &MemberFilter,
+    credentials: &BTreeSet<HubNo>,
     from: ScanCursor,
     count: usize,
 ) -> Result<(Vec<MemberRow>, Option<ScanCursor>), RowDamage> {
     let Some(migration) = snapshot.migrations().get(no) else { return Ok((Vec::new(), None)) };
     let (mut members, mut bytes, mut scanned) = (Vec::new(), 0, 0);
     let mut cursor = from;
+    let mut lost = snapshot.migrations().lost_sources(snapshot.topology());
+    lost.retain(|source| source.migration.head.no == no);
     while cursor.page < migration.head.chunks {
         let chunk = snapshot.chunk(no, ChunkNo(cursor.page))?;
         for (index, (device, _)) in
@@ -149,8 +156,15 @@ fn scan_members(
             let mapping = snapshot.device(device)?;
             let outcome = snapshot.member_outcome(no, device)?;
             let Some(chunk) = &chunk else { continue };
-            let message =
+            let mut message =
                 member_message(snapshot.topology(), migration, chunk, index, mapping.as_ref(), outcome);
+            if let Some(member) = &mut message
+                && let Some(source) = lost.iter().find(|source| source.hub.no == chunk.source)
+                && let Some(fate) =
+                    twin_fate(snapshot, source, device, mapping.as_ref(), |hub| credentials.contains(&hub))?
+            {
+                set_twin(member, fate);
+            }
             if outcome.is_some_and(|outcome| outcome.is_retired())
                 || mapping.as_ref().is_some_and(|mapping| is_resting_retired(snapshot, no, mapping))
             {
@@ -189,6 +203,16 @@ fn scan_members(
         cursor = ScanCursor { page: cursor.page + 1, row: 0 };
     }
     Ok((members, None))
+}
+
+fn set_twin(member: &mut v1::MigrationMember, fate: TwinFate) {
+    member.set_twin(match fate {
+        TwinFate::Waits => v1::MemberTwin::Waits,
+        TwinFate::Restored | TwinFate::Returned => v1::MemberTwin::Restored,
+        TwinFate::Overwritten => v1::MemberTwin::Overwritten,
+        _ => v1::MemberTwin::StaysBehind,
+    });
+    member.twin_reason = fate.obstacle().unwrap_or_default().to_owned();
 }
 
 /// Returns true for a retired member of this migration whose enrollment needs no check now.

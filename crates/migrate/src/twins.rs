@@ -1,0 +1,11 @@
+//! Restores the twins that devices have left at a lost hub, and disables the old identities of revoked members.
+//!
+//! DPS replaces the old twin when its device returns, and a pointed group can send it home at any time. The twin therefore
+//! follows the device as soon as its old hub answers.
+
+pub mod census;
+mod merge;
+pub mod restore;
+mod rests;
+pub mod sources;
+mod tender;

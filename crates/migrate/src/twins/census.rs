@@ -1,0 +1,183 @@
+//! Counts what the members of a migration have left at one lost hub. It reads only the directory.
+
+use std::collections::BTreeMap;
+
+use berth_core::migration::{LostSource, MemberOutcome, Phase, TwinFate};
+use berth_core::risk::{Affected, Risk, RiskKind};
+use berth_core::{ChunkNo, DeviceId, Epoch, Hub, HubNo, Mapping, MigrationNo, Revision, Status, counted};
+use berth_reconcile::{QueryError, QueryResult, Term, has_dps};
+use berth_store::machine::{RowDamage, Snapshot};
+
+/// Maximum devices in each list of work. A later census finds the rest.
+const LISTED_MAX: usize = 100_000;
+
+/// The hubs for which this node has a credential.
+pub type Credentials = Vec<HubNo>;
+
+#[derive(Debug, Clone, Default)]
+pub struct Counts {
+    /// The twins of devices that can still work, by fate.
+    pub fates: BTreeMap<TwinFate, Affected>,
+    /// The twins that wait although Azure has confirmed their devices.
+    pub due: u64,
+    /// The members that have left a copy which their return does not lose.
+    pub protected: u64,
+    /// The members that may still be at the lost hub, although lookups name another.
+    pub stranded: Affected,
+}
+
+#[derive(Default)]
+pub struct Census {
+    pub counts: Counts,
+    /// The members whose twins can be restored now, each with its stored fate.
+    pub due: Vec<(DeviceId, Epoch, Option<TwinFate>)>,
+    /// The members that are back at the lost hub with their restored twins.
+    pub returned: Vec<DeviceId>,
+    /// The disabled members, each with the revision of its last change.
+    pub revoked: Vec<(Revision, DeviceId, Epoch)>,
+}
+
+/// Returns the fate of a member's twin at a lost source. `has_credential` says that this node can call a hub.
+pub fn twin_fate(
+    snapshot: &Snapshot,
+    source: &LostSource<'_>,
+    device: &DeviceId,
+    mapping: Option<&Mapping>,
+    has_credential: impl Fn(HubNo) -> bool,
+) -> Result<Option<TwinFate>, RowDamage> {
+    let stored = snapshot.twin_mark(source.migration.head.no, device)?.map(|mark| mark.fate);
+    // A new device may have got the ID of a removed member.
+    let is_removed =
+        snapshot.member_outcome(source.migration.head.no, device)? == Some(MemberOutcome::Removed);
+    let mapping = mapping.filter(|_| !is_removed);
+    let has_access = mapping.is_some_and(|mapping| {
+        has_dps(snapshot, device, mapping)
+            && has_credential(source.hub.no)
+            && mapping.hub.is_some_and(&has_credential)
+    });
+    Ok(source.fate(stored, mapping, has_access))
+}
+
+impl Census {
+    /// Reads all members, one chunk at a time on the scan pool.
+    pub async fn take(term: &Term, no: MigrationNo, hub: HubNo) -> QueryResult<Self> {
+        let snapshot = term.directory.newest();
+        let has_credential = |hub: &&Hub| term.azure.has_credential(hub);
+        let credentials =
+            Credentials::from_iter(snapshot.topology().hubs().filter(has_credential).map(|hub| hub.no));
+        let chunks = snapshot.migrations().get(no).map_or(0, |migration| migration.head.chunks);
+        drop(snapshot);
+        let mut state = (Self::default(), credentials);
+        for chunk in 0..chunks {
+            let snapshot = term.directory.newest();
+            let step = berth_edge::scan_pool::run(move || {
+                state.0.add_chunk(&snapshot, (no, hub), ChunkNo(chunk), &state.1).map(|()| state)
+            });
+            state = step.await.map_err(QueryError::temporary)?.map_err(QueryError::temporary)?;
+        }
+        Ok(state.0)
+    }
+
+    fn add_chunk(
+        &mut self,
+        snapshot: &Snapshot,
+        (no, hub): (MigrationNo, HubNo),
+        chunk: ChunkNo,
+        credentials: &Credentials,
+    ) -> Result<(), RowDamage> {
+        let sources = snapshot.migrations().lost_sources(snapshot.topology());
+        let source = sources.iter().find(|source| source.migration.head.no == no && source.hub.no == hub);
+        let chunk = snapshot.chunk(no, chunk)?.filter(|chunk| chunk.source == hub);
+        let Some((source, chunk)) = source.zip(chunk) else { return Ok(()) };
+        for (device, _) in chunk.members {
+            let Some(mapping) = snapshot.device(&device)? else { continue };
+            let fate =
+                twin_fate(snapshot, source, &device, Some(&mapping), |hub| credentials.contains(&hub))?;
+            self.add(snapshot, source, device, &mapping, fate)?;
+        }
+        Ok(())
+    }
+
+    fn add(
+        &mut self,
+        snapshot: &Snapshot,
+        source: &LostSource<'_>,
+        device: DeviceId,
+        mapping: &Mapping,
+        fate: Option<TwinFate>,
+    ) -> Result<(), RowDamage> {
+        let head = &source.migration.head;
+        let is_home = mapping.hub == Some(source.hub.no);
+        if !is_home && matches!(fate, Some(TwinFate::Waits | TwinFate::Restored)) {
+            self.counts.protected += 1;
+        }
+        if mapping.status == Status::Disabled {
+            // After the rollback, the identity at home is the device's own, and an operator may just have enabled it.
+            let has_copy = if is_home { head.phase == Phase::RollingBack } else { mapping.hub.is_some() };
+            if has_copy && self.revoked.len() < LISTED_MAX {
+                self.revoked.push((mapping.revision, device, mapping.epoch));
+            }
+            return Ok(());
+        }
+        let is_confirmed = snapshot.counted_unreachable_by(device.as_str(), mapping).is_none();
+        if !is_home && snapshot.migrations().stranded_by(snapshot.topology(), mapping).is_some() {
+            self.counts.stranded.add(device.as_str());
+        }
+        let Some(fate) = fate else { return Ok(()) };
+        self.counts.fates.entry(fate).or_default().add(device.as_str());
+        if fate == TwinFate::Restored && is_home && is_confirmed && self.returned.len() < LISTED_MAX {
+            self.returned.push(device);
+        } else if fate.is_open() && mapping.status == Status::Assigned {
+            let stored = snapshot.twin_mark(head.no, &device)?.map(|mark| mark.fate);
+            // An immediate rollback makes a member unconfirmed again, while it stays at its new hub.
+            let has_arrived = is_confirmed || stored.is_some();
+            self.counts.due += u64::from(has_arrived && fate == TwinFate::Waits);
+            if has_arrived && self.due.len() < LISTED_MAX {
+                self.due.push((device, mapping.epoch, stored));
+            }
+        }
+        Ok(())
+    }
+}
+
+impl Counts {
+    pub fn of(&self, is_wanted: impl Fn(TwinFate) -> bool) -> u64 {
+        self.fates.iter().filter(|(fate, _)| is_wanted(**fate)).map(|(_, affected)| affected.devices).sum()
+    }
+
+    /// Describes the twins that are not restored. `problem` is that of the last failed attempt.
+    pub fn finding(&self, no: MigrationNo, hub: &Hub, problem: Option<&str>) -> Option<Risk> {
+        let twins = |count| counted(count, "twin");
+        let mut parts = Vec::new();
+        match (self.of(|fate| fate == TwinFate::Waits), problem) {
+            (0, _) => {}
+            (count, Some(problem)) => {
+                parts.push(format!("Berth has yet to restore {} ({problem})", twins(count)))
+            }
+            (count, None) => parts.push(format!(
+                "Berth will restore {} once that hub answers and Azure has confirmed each device",
+                twins(count)
+            )),
+        }
+        for (fate, affected) in &self.fates {
+            match fate.obstacle() {
+                Some(obstacle) => {
+                    parts.push(format!("{} will stay behind, because {obstacle}", twins(affected.devices)))
+                }
+                None if *fate == TwinFate::Overwritten => {
+                    parts.push(format!(
+                        "DPS has overwritten {}, whose devices returned first",
+                        twins(affected.devices)
+                    ));
+                }
+                None => {}
+            }
+        }
+        let text = format!(
+            "twins at {}: {}; `berth migrate members {no}` names the devices",
+            hub.name,
+            parts.join("; ")
+        );
+        (!parts.is_empty()).then(|| Risk::new(RiskKind::TwinNotCarried, text))
+    }
+}

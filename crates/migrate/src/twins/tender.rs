@@ -1,0 +1,206 @@
+//! The background task of one lost source. It first disables the old identities of revoked members, and then restores twins.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use berth_core::migration::{Migration, TwinFate};
+use berth_core::reconcile::ObservedIdentity;
+use berth_core::{BATCH_DEVICES_MAX, Backoff, DeviceId, Epoch, Hub, MarkTwins};
+use berth_reconcile::{Leader, Priority, QueryError, QueryResult, served_scope, twin_identity};
+use futures_util::{StreamExt, future, stream};
+
+use super::census::Census;
+use super::rests::Rests;
+use super::sources::{LeftTwins, Report, Source};
+
+pub(super) const ROUND_INTERVAL: Duration = Duration::from_secs(1);
+/// A round starts no further device after this time, so that the next revocation waits no longer.
+const ROUND_TIME_MAX: Duration = Duration::from_secs(10);
+/// The pause between two rounds is this multiple of the time of a census, so a large evacuation costs the leader little.
+const PAUSE_FACTOR: u32 = 50;
+const BUSY_PAUSE_MAX: Duration = Duration::from_secs(15);
+const CONCURRENCY_MAX: usize = 8;
+const RETRY_DELAYS: Backoff = Backoff::new(Duration::from_secs(2), Duration::from_mins(10));
+/// A revoked device may be connected, so its retries stay frequent.
+const CLOSING_DELAYS: Backoff = Backoff::new(Duration::from_secs(2), Duration::from_secs(30));
+/// While a hub refuses Berth, one twin in this time shows whether it still does.
+const DENIED_INTERVAL: Duration = Duration::from_secs(30);
+
+pub(super) struct Tender {
+    twins: Arc<LeftTwins>,
+    source: Source,
+    report: Report,
+    closings: Rests,
+    restorations: Rests,
+    /// The monotonic time until which the twins that a hub has refused get no attempt.
+    denied_until: Duration,
+}
+
+impl Tender {
+    pub(super) fn new(twins: Arc<LeftTwins>, source: Source) -> Self {
+        let (closings, restorations) = Default::default();
+        Self {
+            twins,
+            source,
+            report: Report::default(),
+            closings,
+            restorations,
+            denied_until: Duration::ZERO,
+        }
+    }
+
+    pub(super) async fn run(mut self) {
+        let term = Arc::clone(&self.twins.leader.term);
+        loop {
+            let started_at = term.clock.instant();
+            let census = Census::take(&term, self.source.0, self.source.1).await;
+            let mut pause =
+                (term.clock.instant().duration_since(started_at) * PAUSE_FACTOR).max(ROUND_INTERVAL);
+            let hub = term.directory.newest().topology().hub(self.source.1).cloned();
+            if let (Ok(census), Some(hub)) = (census, hub) {
+                if census.counts.of(TwinFate::is_open) > 0
+                    || self.twins.leader.health.responds(hub.no) == Some(false)
+                {
+                    pause = pause.min(BUSY_PAUSE_MAX);
+                }
+                if self.run_round(census, &hub).await {
+                    pause = ROUND_INTERVAL;
+                }
+            }
+            term.clock.idle(pause).await;
+        }
+    }
+
+    /// Returns true if it has run out of time.
+    async fn run_round(&mut self, census: Census, hub: &Hub) -> bool {
+        let Census { counts, due, returned, mut revoked } = census;
+        let leader = Arc::clone(&self.twins.leader);
+        let closed = std::mem::take(&mut self.report.closed);
+        let done = revoked.extract_if(.., |(_, device, epoch)| closed.get(device) == Some(epoch));
+        self.report.closed = done.map(|(_, device, epoch)| (device, epoch)).collect();
+        self.report.refusal = self.closings.keep(revoked.iter().map(|(_, device, _)| device));
+        let problem = self.restorations.keep(due.iter().map(|(device, ..)| device));
+        self.report.problem = problem.map(|(device, problem)| format!("`{device}`: {problem}"));
+        self.report.counts = counts;
+        self.twins.reports.lock().insert(self.source, Arc::new(self.report.clone()));
+
+        self.mark(TwinFate::Returned, returned).await;
+        if due.is_empty() && revoked.is_empty() {
+            return false;
+        }
+        leader.health.probe_if_due(hub).await;
+        if leader.health.responds(hub.no) != Some(true) {
+            self.closings = Rests::default();
+            self.restorations = Rests::default();
+            // The mark shows that a device has left its twin, even if it is back before the hub's next probe.
+            let unmarked = due.into_iter().filter(|(.., stored)| stored.is_none());
+            self.mark(TwinFate::Waits, unmarked.map(|(device, ..)| device).collect()).await;
+            return false;
+        }
+        if leader.term.azure.write_delay().is_some() {
+            return true;
+        }
+        let deadline = leader.term.clock.monotonic() + ROUND_TIME_MAX;
+        // Old revocations are disabled at both hubs, so the newest go first.
+        revoked.sort_by_key(|(revision, ..)| std::cmp::Reverse(*revision));
+        self.close(hub, revoked.into_iter().map(|(_, device, epoch)| (device, epoch)).collect(), deadline)
+            .await;
+        self.restore(due, deadline).await;
+        leader.term.clock.monotonic() >= deadline
+    }
+
+    async fn mark(&self, fate: TwinFate, devices: Vec<DeviceId>) {
+        for devices in devices.chunks(BATCH_DEVICES_MAX) {
+            let marks = MarkTwins { hub: self.source.1, fate, devices: devices.to_vec() };
+            // The next round repeats a proposal that fails.
+            let _ = self.twins.restorer.mark(self.source.0, marks).await;
+        }
+    }
+
+    async fn close(&mut self, hub: &Hub, mut revoked: Vec<(DeviceId, Epoch)>, deadline: Duration) {
+        let leader = &*self.twins.leader;
+        let clock = &leader.term.clock;
+        revoked.retain(|(device, epoch)| self.closings.is_over(device, *epoch, clock.monotonic()));
+        let close = async |(device, epoch): (DeviceId, Epoch)| {
+            (close_copy(leader, hub, &device, epoch).await, device, epoch)
+        };
+        let in_time = stream::iter(revoked).take_while(|_| future::ready(clock.monotonic() < deadline));
+        let results: Vec<_> = in_time.map(close).buffer_unordered(CONCURRENCY_MAX).collect().await;
+        for (result, device, epoch) in results {
+            match result {
+                Ok(()) => _ = self.report.closed.insert(device, epoch),
+                Err(error) if error.is_from_azure || !error.cause.is_temporary() => {
+                    self.closings.add(device, epoch, error.problem, (clock.monotonic(), CLOSING_DELAYS));
+                }
+                Err(_) => {}
+            }
+        }
+    }
+
+    async fn restore(&mut self, mut due: Vec<(DeviceId, Epoch, Option<TwinFate>)>, deadline: Duration) {
+        let (twins, hub) = (&*self.twins, self.source.1);
+        let clock = &twins.leader.term.clock;
+        let now = clock.monotonic();
+        due.retain(|(device, epoch, _)| self.restorations.is_over(device, *epoch, now));
+        let mut denied = Vec::from_iter(due.extract_if(.., |(.., stored)| *stored == Some(TwinFate::Denied)));
+        if !self.denied_until.is_zero() {
+            denied.truncate(usize::from(now >= self.denied_until));
+        }
+        let attempt = async |(device, epoch, stored): (DeviceId, Epoch, Option<TwinFate>)| {
+            if must_yield(&twins.leader, &device) {
+                return None;
+            }
+            Some((twins.restorer.restore(&device, hub).await, device, epoch, stored))
+        };
+        let in_time = stream::iter(due.into_iter().chain(denied))
+            .take_while(|_| future::ready(clock.monotonic() < deadline));
+        let results: Vec<_> = in_time.map(attempt).buffer_unordered(CONCURRENCY_MAX).collect().await;
+        for (result, device, epoch, stored) in results.into_iter().flatten() {
+            let problem = match result {
+                Ok(Some(fate @ (TwinFate::Denied | TwinFate::NoAccess))) => {
+                    self.denied_until = clock.monotonic() + DENIED_INTERVAL;
+                    fate.obstacle().unwrap_or_default().to_owned()
+                }
+                Ok(Some(_)) => {
+                    if stored == Some(TwinFate::Denied) {
+                        self.denied_until = Duration::ZERO;
+                    }
+                    continue;
+                }
+                Ok(None) => "DPS has it at no other hub".to_owned(),
+                Err(error) => error.problem,
+            };
+            self.restorations.add(device, epoch, problem, (clock.monotonic(), RETRY_DELAYS));
+        }
+    }
+}
+
+async fn close_copy(leader: &Leader, hub: &Hub, device: &DeviceId, epoch: Epoch) -> QueryResult<()> {
+    let term = &leader.term;
+    // A twin read spares the registry's small quota. A hub hides only the twin of a disabled identity.
+    match term.azure.twin(hub, device, Priority::Urgent).await {
+        Ok(twin) if twin.as_ref().is_none_or(|twin| twin_identity(twin) == ObservedIdentity::Disabled) => {
+            return Ok(());
+        }
+        Err(error) if !error.cause.is_closed_hub() => return Err(error),
+        _ => {}
+    }
+    // The operator may have reinstated the device since the census.
+    let is_current = || matches!(term.mapping(device), Ok(Some(mapping)) if mapping.epoch == epoch);
+    term.azure.disable_identity(hub, device, "its mapping is disabled", |_| is_current()).await?;
+    if is_current() { Ok(()) } else { Err(QueryError::temporary("its mapping has changed")) }
+}
+
+/// Returns true while an evacuation needs the budget of the device's DPS instance.
+fn must_yield(leader: &Leader, device: &DeviceId) -> bool {
+    let snapshot = leader.term.directory.newest();
+    let is_evacuating = |migration: &Migration| {
+        migration.spec.is_evacuation()
+            && !migration.head.phase.is_undone()
+            && !migration.pending_hubs().is_empty()
+    };
+    let scope =
+        snapshot.device(device).ok().flatten().and_then(|mapping| served_scope(&snapshot, &mapping).ok());
+    snapshot.migrations().open().any(is_evacuating)
+        && scope.is_some_and(|scope| leader.term.azure.dps_gate(scope).is_nearly_spent())
+}
