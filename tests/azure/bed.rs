@@ -6,6 +6,7 @@
 mod clock;
 pub mod helpers;
 pub mod migration;
+mod outages;
 
 use std::collections::BTreeMap;
 use std::fs::File;

@@ -15,6 +15,7 @@ mod coverage;
 mod ending;
 mod exemptions;
 mod guards;
+mod homecoming;
 mod losses;
 mod moves;
 mod refusals;

@@ -163,7 +163,7 @@ impl Journey {
     }
 
     async fn roll_back(&mut self) {
-        self.bed.berth("migrate rollback 1 --follow --accept TWIN_OVERWRITTEN").await;
+        self.bed.berth("migrate rollback 1").await;
         self.bed.point_at(A).await;
         self.pass_time().await;
         self.set_host_names(A).await;

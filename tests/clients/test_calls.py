@@ -31,7 +31,7 @@ class Lookups(Scenario):
         known, disabled = create_devices(2)
         # Berth would ask Azure and enable the device again.
         registry(HUB_A).update_device_with_sas(disabled, "*", KEY, KEY, "disabled")
-        berth("device", "assign", disabled, "--status=disabled")
+        berth("device", "assign", disabled, "--status=disabled", "--mapping-only")
         for device, reason in (("unknown", "DEVICE_UNKNOWN"), (disabled, "DEVICE_DISABLED")):
             expect_all("lookup", {"reason": reason, "retryable": False}, device=device)
             expect_all("with_device", {"reason": reason}, device=device, repeatable=False, only_reads=False)

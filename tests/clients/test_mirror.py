@@ -169,7 +169,7 @@ class Mirroring(WithRedis):
 
     def test_cut_over_and_rollback_survive_a_killed_mirror(self) -> None:
         disabled, *devices = add(new_ids(1500))
-        berth("device", "assign", disabled, "--status=disabled")
+        berth("device", "assign", disabled, "--status=disabled", "--mapping-only")
         before = self.expect_export()
         self.kill(self.mirror)
         migration = self.migrate([disabled, *devices], "--cut-over")

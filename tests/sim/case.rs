@@ -140,6 +140,7 @@ pub enum Call {
     DeleteRegistration,
     WriteIdentity,
     WriteEndpoint,
+    WriteTwin,
 }
 
 impl Call {

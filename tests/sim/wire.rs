@@ -112,6 +112,7 @@ fn classify(data: &[u8]) -> Option<Call> {
         ("POST", ["enrollments"]) | ("PUT", ["enrollments", _]) => Some(Call::WriteEnrollment),
         ("DELETE", ["registrations", _]) => Some(Call::DeleteRegistration),
         ("PUT", ["devices", _]) => Some(Call::WriteIdentity),
+        ("PATCH", ["twins", _]) => Some(Call::WriteTwin),
         ("PATCH", ["subscriptions", ..]) => Some(Call::WriteEndpoint),
         ("PUT" | "PATCH" | "DELETE", _) => panic!("the simulation does not know the write {method} {path:?}"),
         _ => None,

@@ -118,7 +118,7 @@ impl AzureBed {
         self.within(10, async || self.azure.assignments(SCOPE).iter().any(is_assigned)).await;
     }
 
-    async fn group_key(&self) -> SharedKey {
+    pub async fn group_key(&self) -> SharedKey {
         let attestation = self.dps.group_attestation(&"meters".parse().unwrap()).await.unwrap();
         SharedKey::decode(&attestation.symmetric_key.unwrap().primary.unwrap()).unwrap()
     }

@@ -85,7 +85,7 @@ async fn devices_settle_stay_after_the_outage_and_return_on_rollback() {
             assert_eq!(test.bed.mapping(&id).await.hub, HUBS[1], "{id}");
         }
 
-        test.bed.berth("migrate rollback 1 --accept TWIN_OVERWRITTEN").await;
+        test.bed.berth("migrate rollback 1").await;
         test.wait_for_phase(v1::MigrationPhase::RolledBack).await;
         test.wait_for_connected(0, devices()).await;
         test.bed.stop().await;

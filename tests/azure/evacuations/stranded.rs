@@ -131,7 +131,7 @@ async fn gateway_does_not_answer_not_found() {
 #[tokio::test]
 async fn forgetting_the_evacuation_makes_the_answers_final() {
     let bed = after_evacuation().await;
-    bed.berth("migrate forget 1").await;
+    bed.berth("migrate forget 1 --accept TWIN_NOT_CARRIED,LEFT_BEHIND").await;
     assert_eq!(answers(&bed).await[..2], [Answer::NotFound; 2]);
     bed.stop().await;
 }

@@ -122,6 +122,8 @@ pub enum Trait {
     Dozes,
     /// The operator does not repeat a refused command with `--accept`.
     Cautious,
+    /// At the end, the first device's hub is lost and returns. With [`Self::Regrets`], the way home is a rollback.
+    ComesHome,
 }
 
 impl Trait {
@@ -130,7 +132,7 @@ impl Trait {
             Self::StaysClosed | Self::Sleeps | Self::NoHook | Self::SecondScope | Self::SmallPages => 0.5,
             Self::Group | Self::CallsEarly | Self::WithoutDps => 0.45,
             Self::Writes => 0.75,
-            Self::Dozes | Self::Cautious => 0.5,
+            Self::Dozes | Self::Cautious | Self::ComesHome => 0.5,
             Self::NeverMoves => 0.08,
             _ => 0.25,
         }

@@ -56,6 +56,10 @@ pub enum Invariant {
     /// After `--source-lost` and the commands that it prints, no registration fails because of that hub, unless it
     /// names the device.
     LostHubIsLeft,
+    /// After an outage and the way home, a twin has its old values and those that were written meanwhile.
+    TwinsComeHome,
+    /// A minute after a lost hub has returned, no hub admits a device that was revoked during its outage.
+    RevocationsHold,
     /// No command ends with an internal error, no sweep or other call of the test fails, and the counters equal a recount.
     NothingFails,
 }

@@ -61,6 +61,7 @@ const TABLE: &[(Coverage, &str)] = &[
         ListDrift, GetSweep, GetBudget, GetStamp, ListStamps, GetHub, ListHubs, GetScope, ListScopes, GetRoute,
         ListRoutes, GetCapacity, SuggestPlacement, Watch",
     ),
+    (Exempt("the ending of `Trait::ComesHome` runs it"), "device revoke, RevokeDevice"),
     (Exempt("it is `Lookup` and `Report`, and then chooses a wait"), "Follow"),
     (Exempt("it is `migrate create` and `start`, and then waits for the devices"), "migrate run"),
     (

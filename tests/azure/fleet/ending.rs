@@ -45,6 +45,9 @@ impl Fleet {
         self.check_lookups(false).await;
         self.check_leftovers(has_registered).await;
         self.check_writes();
+        if self.has(Trait::ComesHome) {
+            Box::pin(self.check_homecoming(has_registered)).await;
+        }
     }
 
     /// Ends the outages and reopens offline hubs. In half of the cases, it also lifts the cordons and limits.
@@ -281,7 +284,7 @@ impl Fleet {
     }
 
     /// Lets a device retry its registration, as firmware would.
-    async fn keeps_failing(&mut self, index: usize) -> bool {
+    pub async fn keeps_failing(&mut self, index: usize) -> bool {
         for _ in 0..RETRIES {
             if self.register(index).await || !self.is_enrollment_enabled(self.devices[index]).await {
                 return false;

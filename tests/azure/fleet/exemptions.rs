@@ -98,6 +98,8 @@ fn exemptions(invariant: Invariant) -> &'static [Exemption] {
         | Invariant::CopiesMoveNothing
         | Invariant::ResetsAreAccepted
         | Invariant::WritesArrive
+        | Invariant::TwinsComeHome
+        | Invariant::RevocationsHold
         | Invariant::NothingRemains
         | Invariant::NothingFails => &[],
     }

@@ -65,7 +65,7 @@ impl Fleet {
                 self.operate(&format!("hub update {hub} --hard {limit}")).await
             }
             Kind::Assign => {
-                let status = step.pick(&["", "", "--status disabled", "--status assigned"])?;
+                let status = step.pick(&["", "", "--status disabled --mapping-only", "--status assigned"])?;
                 self.edit(&format!("device assign {id} --hub {hub} --scope {SCOPE} {status}")).await
             }
             Kind::Remove => self.edit(&format!("device remove {id}")).await,

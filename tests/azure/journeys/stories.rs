@@ -135,12 +135,9 @@ async fn lose_hub_and_come_home(story: Story) {
 
     bed.run(Command::Outage { service: A.to_owned(), out: false }).await;
     bed.berth(&format!("hub update {A} --state active")).await;
-    story
-        .follow(&format!(
-            "migrate create {} --to {A} --automatic --accept TWIN_OVERWRITTEN",
-            residents.join(" ")
-        ))
-        .await;
+    story.follow(&format!("migrate create {} --to {A} --automatic", residents.join(" "))).await;
+    // The group's command appears once the twins are restored.
+    story.follow("migrate status 2").await;
     story.finish(2).await;
     assert_eq!(
         bed.berth("status").await.contains("restore the setting that `berth migrate status 1"),

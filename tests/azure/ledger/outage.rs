@@ -1,5 +1,7 @@
 //! A hub with 2,000 devices fails at Azure's quotas, is evacuated as lost, and returns, while apps write.
 
+mod homecoming;
+
 use std::time::Duration;
 
 use berth_client::v1::MigrationPhase;
@@ -45,12 +47,7 @@ impl Outage {
 
         test.bed.set_outage(A, false).await;
         test.bed.berth(&format!("hub uncordon {A}")).await;
-        test.bed
-            .berth(&format!(
-                "migrate rollback {} --follow --nudge reprovision --accept TWIN_OVERWRITTEN",
-                evacuation.name
-            ))
-            .await;
+        test.bed.berth("migrate rollback 1 --nudge reprovision").await;
         test.pass(ROLLBACK).await;
         let (phase, end) = (test.bed.first_migration().await.phase(), test.count_calls());
         test.bed.set_throttles(false).await;

@@ -29,7 +29,7 @@ impl Outage {
         let mut cluster = Cluster::start(binary(), 3, options);
         cluster.wait_all_ready().await;
         populate(&cluster, &azure, NEW).await;
-        run(&cluster, &format!("device assign {} --status disabled", device(DISABLED)));
+        run(&cluster, &format!("device assign {} --status disabled --mapping-only", device(DISABLED)));
         let endpoints = [cluster.endpoints()[2].to_string()];
         let client = Client::connect(&endpoints, Options::default()).unwrap();
         let dps = vec![DpsAccess { scope: SCOPE.to_owned(), service: azure.dps() }];

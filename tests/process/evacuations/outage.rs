@@ -55,13 +55,11 @@ async fn fleet_leaves_a_lost_hub_for_its_standby_and_comes_home() {
 
     fleet.azure.running().command(outage(false)).await.unwrap();
     assert!(fleet.status()["next_steps"].to_string().contains("berth migrate rollback 1 --follow"));
-    let rollback =
-        run(&fleet.cluster, "migrate rollback 1 --follow --disconnect 10s --accept TWIN_OVERWRITTEN");
+    let rollback = run(&fleet.cluster, "migrate rollback 1 --disconnect 10s");
     assert_eq!(
         (&rollback["plan"]["devices"], &rollback["plan"]["unreachable"]),
         (&json!(devices), &json!(0))
     );
-    assert!(rollback["warnings"].to_string().contains("twins that survived"), "{rollback}");
     let is_midway = |status: &Value| status["rollback"]["returned"].as_u64() > Some(2);
     fleet.call_until(&call, is_midway, |status| status["phase"] == "ROLLED_BACK").await;
 

@@ -111,28 +111,28 @@ fn hub_returns_as_documented() {
     let set_up = load_fleet();
     let page = read_page("standby.md");
     let section = page.split("## When the hub returns").nth(1).unwrap().split("\n## ").next().unwrap();
-    let [save, roll_back, hand_over, restore, check] = <[String; 5]>::try_from(blocks(section)).unwrap();
+    let [reopen, roll_back, hand_over, restore, check] = <[String; 5]>::try_from(blocks(section)).unwrap();
     let ways = [roll_back, hand_over].map(|way| {
-        let steps = format!("{save}{way}{restore}{check}").replace("WEST", "prod-1");
+        let steps = format!("{reopen}{way}{restore}{check}").replace("WEST", "prod-1");
         let script = format!("{set_up}{OUTAGE}{}{AT_HOME}", steps.replace("METHOD", "reprovision"));
         std::thread::spawn(move || run(&script))
     });
     for output in ways.map(|way| way.join().unwrap()) {
-        for text in
-            ["also on prod-1", "twins that survived an outage", "No drift is recorded", "saved 20 twins"]
-        {
+        for text in ["also on prod-1", "No drift is recorded", "20 twins are whole"] {
             assert!(output.contains(text), "`{text}` is missing from:\n{output}");
         }
     }
 }
 
-/// Evacuates the first hub and brings it back. `az` is replaced by the request that it sends.
+/// Tags the twins, evacuates the first hub and brings it back.
 const OUTAGE: &str = r#"
-az() {
+hub() {
     token=$(curl -fsS -H "X-IDENTITY-HEADER: $IDENTITY_HEADER" "$IDENTITY_ENDPOINT?api-version=2019-08-01&resource=https://iothubs.azure.net" | jq -r .access_token)
-    curl -fsS -H "Host: $5.azure-devices.net" -H "Authorization: Bearer $token" -H 'Content-Type: application/json' \
-        -d "{\"query\": \"$7\"}" 'http://127.0.0.1:8080/devices/query?api-version=2021-04-12'
+    curl -fsS -H "Host: prod-1.azure-devices.net" -H "Authorization: Bearer $token" -H 'Content-Type: application/json' \
+        -X "$1" -d "$3" "http://127.0.0.1:8080/$2?api-version=2021-04-12"
 }
+ids=$(berth device list --hub prod-1 --output jsonl | jq -r .device_id)
+for id in $ids; do hub PATCH "twins/$id" '{"tags": {"site": "pier"}}' >/dev/null; done
 berth emulator outage prod-1.azure-devices.net on
 berth evacuate prod-1.azure-devices.net --to prod-2 --source-lost --reason outage --watch
 berth emulator outage prod-1.azure-devices.net off
@@ -140,8 +140,8 @@ berth reconcile sweep --hub prod-1.azure-devices.net --watch || true
 berth reconcile drift
 "#;
 const AT_HOME: &str = r#"
-echo "saved $(jq length twins.json) twins"
 until berth emulator status | grep prod-1.azure-devices.net | grep -q connected=20; do sleep 0.5; done
+echo "$(for id in $ids; do hub GET "twins/$id" '' | jq .tags.site; done | grep -c pier) twins are whole"
 [ "$(berth device list --hub prod-1.azure-devices.net --output jsonl | wc -l)" -eq 20 ]
 kill $SERVER $EMULATOR && wait
 "#;

@@ -150,6 +150,17 @@ async fn format_11_keeps_its_consent() {
     compare_with_history("11-consent").await;
 }
 
+/// No listing of migrations shows a twin.
+#[tokio::test(flavor = "multi_thread")]
+async fn format_11_keeps_its_restored_twins() {
+    let dir = open_and_compare("11-twins").await;
+    let node = start(dir.path()).await;
+    let members = rows(&berth(&node, "migrate members 1").unwrap());
+    let twins = Vec::from_iter(members.as_array().unwrap().iter().map(|member| &member["twin"]));
+    assert_eq!(twins, ["RESTORED"; 3]);
+    node.shutdown().await;
+}
+
 /// No listing counts retired members.
 #[tokio::test(flavor = "multi_thread")]
 async fn format_9_keeps_its_retired_members() {

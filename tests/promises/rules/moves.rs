@@ -149,7 +149,8 @@ impl ShadowModel {
                     .filter(|(_, tracked, row)| tracked.wave == wave && row.hub != Some(tracked.target));
                 in_wave.map(|(device, tracked, row)| moved(device, tracked, row, true)).collect()
             }
-            MigrationAction::RollBack { .. } if is_cut_over => {
+            // A rollback that stops following its devices flips nothing.
+            MigrationAction::RollBack { .. } if is_cut_over && migration.head.phase != Phase::RollingBack => {
                 let released = active().filter(|(_, tracked, _)| tracked.wave.0 < migration.head.released);
                 released.map(|(device, tracked, row)| moved(device, tracked, row, false)).collect()
             }
@@ -225,7 +226,10 @@ impl ShadowModel {
             };
             let is_at_destination = row.hub == Some(if to_target { tracked.target } else { tracked.source });
             // Only flips move the released waves of a cut-over.
-            if !is_at_destination && (is_handover || follows || tracked.wave.0 >= migration.head.released) {
+            let returns_singly = follows || migration.head.returns_at_once;
+            if !is_at_destination
+                && (is_handover || returns_singly || tracked.wave.0 >= migration.head.released)
+            {
                 row.status = status;
                 changes.extend([moved(device, tracked, row, to_target)]);
             }

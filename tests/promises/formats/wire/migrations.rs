@@ -604,5 +604,7 @@ goldens! {
         straggler_reason: 0,
         hindrance: text("r"),
         hindrance_kind: String::new(),
+        twin: 0,
+        twin_reason: String::new(),
     } => "0a016410011a09612e6578616d706c652209622e6578616d706c65280430033a09632e6578616d706c6540ac02520172";
 }

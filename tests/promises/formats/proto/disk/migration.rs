@@ -5,14 +5,15 @@ use berth_core::migration::{
     MigrationHead, MigrationSpec, Mode, NUDGE_BYTES_MAX, Nudge, OutcomeCounts, PairCounts, Phase,
     PhaseChange, Population, ROUTES_BYTES_MAX, ROUTES_MAX, Ramp, Rollback, SHARE_PARTS, Selector,
     TRAFFIC_BYTES_MAX, TRAFFIC_ERROR_BYTES_MAX, TRAFFIC_STEPS_MAX, Target, TrafficBaseline, TrafficEvent,
-    TrafficProfile, TrafficStage, TrafficState, TrafficStep, TrafficUpdate, WAVES_MAX, WEIGHT_MAX, WaveSize,
-    WaveState,
+    TrafficProfile, TrafficStage, TrafficState, TrafficStep, TrafficUpdate, TwinFate, WAVES_MAX, WEIGHT_MAX,
+    WaveSize, WaveState,
 };
 use berth_core::risk::RiskKinds;
 use berth_core::{
     ArmName, BATCH_DEVICES_MAX, ChunkNo, Command, DeviceId, Epoch, EvidenceSource, HubName, HubNo,
-    LABELS_MAX, Labels, MemberEvent, MemberUpdate, MigrationAction, MigrationNo, MigrationStep, Proposal,
-    Revision, RouteKey, ScopeName, ScopeNo, StageChunk, StampName, StampNo, Status, Timestamp, WaveNo,
+    LABELS_MAX, Labels, MarkTwins, MemberEvent, MemberUpdate, MigrationAction, MigrationNo, MigrationStep,
+    Proposal, Revision, RouteKey, ScopeName, ScopeNo, StageChunk, StampName, StampNo, Status, Timestamp,
+    WaveNo,
 };
 use berth_proto::disk::{decode_memo, encode_memo, *};
 use berth_tests::strategies::matching;
@@ -234,6 +235,8 @@ fn migration_action() -> impl Strategy<Value = MigrationAction> {
             trial().prop_map(MigrationAction::Trial),
             select(vec![RiskKinds::DELAYS, RiskKinds::ALL])
                 .prop_map(|kinds| MigrationAction::Accepting(kinds, Box::new(MigrationAction::Resume))),
+            (any::<u32>(), select(TwinFate::ALL), vec(device(), 1..4))
+                .prop_map(|(hub, fate, devices)| MigrationAction::MarkTwins(MarkTwins { hub: HubNo(hub), fate, devices })),
             prop::sample::select(largest_memos()).prop_map(MigrationAction::Remember),
             any::<u32>().prop_map(|hub| MigrationAction::RecordUnreadable(vec![HubNo(hub)])),
             (any::<(bool, bool)>(), nudge())
