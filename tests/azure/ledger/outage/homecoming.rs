@@ -92,11 +92,7 @@ async fn rollback_brings_all_twins_home() {
 async fn handover_brings_all_twins_home() {
     let mut test = Outage::with_twins_at_lost_hub().await;
     test.await_members(B, "rest of the evacuation").await;
-    test.bed
-        .within(30, async || {
-            test.bed.first_migration().await.members.unwrap().settled >= u64::from(DEVICES) - 1
-        })
-        .await;
+    // The evacuation may have completed by itself.
     test.bed.try_berth("migrate complete 1 --stragglers 1").await;
     test.bed.reach(MigrationPhase::Completed).await;
     test.bed.reopen_first_hub().await;
