@@ -5,6 +5,7 @@
 
 pub mod census;
 mod merge;
+mod old_identity;
 pub mod restore;
 mod rests;
 pub mod sources;

@@ -2,6 +2,7 @@
 
 use berth_azure::IfMatch;
 use berth_azure::dps::ProvisioningStatus;
+use berth_azure::hub::DeviceStatus;
 use berth_client::v1::{MappingStatus, MigrationPhase};
 use berth_emulator::Command;
 use serde_json::json;
@@ -154,6 +155,62 @@ async fn rollback_does_not_enable_a_revoked_device() {
     bed.pass_minutes(10, 10).await;
     bed.finish_sweep().await;
     bed.assert_revoked().await;
+    bed.stop().await;
+}
+
+#[tokio::test]
+async fn old_identity_is_disabled_after_a_rollback_that_ended_during_the_outage() {
+    let bed = revoke_during_outage(false).await;
+    bed.berth(&format!("hub uncordon {A}")).await;
+    bed.berth("migrate rollback 1 --now").await;
+    bed.pass_minutes(2, 10).await;
+    bed.try_berth("migrate complete 1 --stragglers 2").await;
+    bed.reach(MigrationPhase::RolledBack).await;
+
+    bed.set_outage(A, false).await;
+    bed.within(1, async || bed.admitting_hubs(STOLEN).is_empty()).await;
+    assert!(bed.admitting_hubs(OTHER).contains(&A));
+    bed.stop().await;
+}
+
+#[tokio::test]
+async fn standby_copy_that_was_disabled_before_the_outage_revokes_nothing() {
+    let bed = AzureBed::with_individuals(1).await;
+    bed.create_identities(&units(1), B).await;
+    let mut copy = bed.hubs[B].identity(&STOLEN.parse().unwrap()).await.unwrap();
+    copy.status = Some(DeviceStatus::Disabled);
+    bed.hubs[B].put_identity(&copy, &IfMatch::Any).await.unwrap();
+    bed.pass_minutes(1, 10).await;
+    bed.lose_first_hub("").await;
+    bed.berth(&format!("device assign {STOLEN} --status disabled --mapping-only")).await;
+
+    bed.set_outage(A, false).await;
+    bed.pass_minutes(3, 10).await;
+    assert_eq!(bed.admitting_hubs(STOLEN), [A]);
+    bed.stop().await;
+}
+
+#[tokio::test]
+async fn reinstated_member_of_a_group_gets_its_twin_before_it_can_register() {
+    let bed = AzureBed::realistic().await;
+    bed.create_group().await;
+    bed.register_at(STOLEN, A).await;
+    bed.write_twin(STOLEN, A, json!({ "site": "pier" })).await;
+    bed.finish_sweep().await;
+    bed.point_at(B).await;
+    bed.lose_first_hub("").await;
+    bed.arrive(&units(1)).await;
+    bed.revoke("").await;
+    bed.set_outage(A, false).await;
+    bed.within(1, async || bed.admitting_hubs(STOLEN).is_empty()).await;
+
+    let mut identity = bed.hubs[B].identity(&STOLEN.parse().unwrap()).await.unwrap();
+    identity.status = Some(DeviceStatus::Enabled);
+    bed.hubs[B].put_identity(&identity, &IfMatch::Any).await.unwrap();
+    bed.berth(&format!("device assign {STOLEN} --status assigned")).await;
+    bed.set_identities(&units(1), DeviceStatus::Enabled).await;
+    bed.await_twin(STOLEN, "RESTORED").await;
+    assert_eq!(bed.twin_values(STOLEN, B).await[0], json!({ "site": "pier" }));
     bed.stop().await;
 }
 

@@ -2,9 +2,11 @@
 
 use std::collections::BTreeMap;
 
-use berth_core::migration::{LostSource, MemberOutcome, Phase, TwinFate};
+use berth_core::migration::{LostSource, MemberOutcome, RESTORE_WITHIN_MS, TwinFate};
 use berth_core::risk::{Affected, Risk, RiskKind};
-use berth_core::{ChunkNo, DeviceId, Epoch, Hub, HubNo, Mapping, MigrationNo, Revision, Status, counted};
+use berth_core::{
+    ChunkNo, DeviceId, Epoch, Hub, HubNo, Mapping, MigrationNo, Revision, Status, Timestamp, counted,
+};
 use berth_reconcile::{QueryError, QueryResult, Term, has_dps};
 use berth_store::machine::{RowDamage, Snapshot};
 
@@ -35,6 +37,9 @@ pub struct Census {
     pub returned: Vec<DeviceId>,
     /// The disabled members, each with the revision of its last change.
     pub revoked: Vec<(Revision, DeviceId, Epoch)>,
+    /// See [`LostSource::since`].
+    pub since: Timestamp,
+    now_ms: u64,
 }
 
 /// Returns the fate of a member's twin at a lost source. `has_credential` says that this node can call a hub.
@@ -67,7 +72,7 @@ impl Census {
             Credentials::from_iter(snapshot.topology().hubs().filter(has_credential).map(|hub| hub.no));
         let chunks = snapshot.migrations().get(no).map_or(0, |migration| migration.head.chunks);
         drop(snapshot);
-        let mut state = (Self::default(), credentials);
+        let mut state = (Self { now_ms: term.clock.now_ms(), ..Self::default() }, credentials);
         for chunk in 0..chunks {
             let snapshot = term.directory.newest();
             let step = berth_edge::scan_pool::run(move || {
@@ -89,6 +94,7 @@ impl Census {
         let source = sources.iter().find(|source| source.migration.head.no == no && source.hub.no == hub);
         let chunk = snapshot.chunk(no, chunk)?.filter(|chunk| chunk.source == hub);
         let Some((source, chunk)) = source.zip(chunk) else { return Ok(()) };
+        self.since = source.since();
         for (device, _) in chunk.members {
             let Some(mapping) = snapshot.device(&device)? else { continue };
             let fate =
@@ -112,8 +118,10 @@ impl Census {
             self.counts.protected += 1;
         }
         if mapping.status == Status::Disabled {
-            // After the rollback, the identity at home is the device's own, and an operator may just have enabled it.
-            let has_copy = if is_home { head.phase == Phase::RollingBack } else { mapping.hub.is_some() };
+            // A rollback can end before the hub returns. Much later, a disabled mapping at home says nothing about the outage.
+            let is_of_outage = mapping.revision <= head.revision
+                || source.migration.is_recent(self.now_ms, RESTORE_WITHIN_MS);
+            let has_copy = if is_home { is_of_outage } else { mapping.hub.is_some() };
             if has_copy && self.revoked.len() < LISTED_MAX {
                 self.revoked.push((mapping.revision, device, mapping.epoch));
             }

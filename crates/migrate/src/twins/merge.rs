@@ -4,7 +4,7 @@
 //! the evacuation, as on a standby. It then becomes as it was in the old twin.
 
 use berth_core::Timestamp;
-use berth_reconcile::{TwinValues, millis};
+use berth_reconcile::{TwinValues, timestamp};
 use serde_json::{Map, Value};
 
 type Object = Map<String, Value>;
@@ -41,6 +41,8 @@ struct Key<'a> {
     old: Node<'a>,
     current: Node<'a>,
     initial: Option<&'a Value>,
+    /// The current section has had no write since its creation. Tags have no version to show that.
+    is_pristine: bool,
 }
 
 impl Merge<'_> {
@@ -49,7 +51,13 @@ impl Merge<'_> {
         let mut section = |values: fn(&TwinValues) -> &Object| {
             let [old, current] = [self.old, self.current].map(|twin| Value::Object(values(twin).clone()));
             let initial = self.initial.map(|twin| Value::Object(values(twin).clone()));
-            let key = Key { old: Node::root(&old), current: Node::root(&current), initial: initial.as_ref() };
+            let is_pristine = current.get("$version").and_then(Value::as_u64) == Some(1);
+            let key = Key {
+                old: Node::root(&old),
+                current: Node::root(&current),
+                initial: initial.as_ref(),
+                is_pristine,
+            };
             self.object(key, &mut has_conflict)
         };
         let patch = TwinValues { tags: section(|twin| &twin.tags), desired: section(|twin| &twin.desired) };
@@ -74,8 +82,8 @@ impl Merge<'_> {
             return None;
         }
         let Some(current) = current else {
-            // The initial twin had the key, so an app has deleted it.
-            return old.filter(|_| key.initial.is_none()).cloned();
+            // An app has deleted a key of the initial twin, unless the enrollment has gained it since the device arrived.
+            return old.filter(|_| key.initial.is_none() || key.is_pristine).cloned();
         };
         let is_old_object = old.is_some_and(Value::is_object);
         if !(current.is_object() && is_old_object) && self.is_untouched(key) {
@@ -109,7 +117,7 @@ impl Merge<'_> {
 impl<'a> Key<'a> {
     fn child(self, name: &str) -> Self {
         let initial = self.initial.and_then(|value| value.get(name));
-        Self { old: self.old.child(name), current: self.current.child(name), initial }
+        Self { old: self.old.child(name), current: self.current.child(name), initial, ..self }
     }
 }
 
@@ -132,8 +140,7 @@ impl<'a> Node<'a> {
     }
 
     fn stamp(self) -> Option<Timestamp> {
-        let time: berth_azure::Timestamp = self.metadata?.get("$lastUpdated")?.as_str()?.parse().ok()?;
-        Some(Timestamp(millis(time.since_unix()?)))
+        timestamp(self.metadata?.get("$lastUpdated")?.as_str()?.parse().ok())
     }
 
     /// A twin is created at version 1, so a later version shows a write, even of the same value.

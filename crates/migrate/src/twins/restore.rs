@@ -10,8 +10,8 @@ use berth_core::migration::{RESTORE_WITHIN_MS, TwinFate};
 use berth_core::reconcile::{CLOCK_SKEW_MARGIN_MS, ObservedRegistration, VerifyTrigger};
 use berth_core::{Command, DeviceId, Hub, HubNo, MarkTwins, MigrationAction, MigrationNo, MigrationStep};
 use berth_reconcile::{
-    DeviceQuery, FailureCause, GroupRow, Leader, LeftTwin, Priority, QueryError, QueryResult,
-    RegistrationRecord, TwinValues, TwinWrite, has_dps, left_twin,
+    DeviceQuery, EnrollmentRecord, FailureCause, GroupRow, Leader, LeftTwin, Priority, QueryError,
+    QueryResult, RegistrationRecord, TwinValues, TwinWrite, has_dps, left_twin, timestamp,
 };
 use parking_lot::Mutex;
 
@@ -189,7 +189,13 @@ impl Restorer {
         if record.state == ObservedRegistration::Assigning {
             return Err(QueryError::temporary("DPS is assigning the device"));
         }
-        let setup = match enrollment {
+        // A revocation gives a group's member an enrollment. The twin still has the group's initial values.
+        let created =
+            |enrollment: &EnrollmentRecord| timestamp(enrollment.body.as_ref()?.created_date_time_utc);
+        let is_unused = |enrollment: &EnrollmentRecord| {
+            enrollment.state == ObservedRegistration::Disabled && created(enrollment) > record.created()
+        };
+        let setup = match enrollment.filter(|enrollment| !is_unused(enrollment)) {
             Some(enrollment) => {
                 let initial =
                     TwinValues::initial(enrollment.body.as_ref().and_then(|body| body.initial_twin.as_ref()));

@@ -4,12 +4,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use berth_core::migration::{Migration, TwinFate};
-use berth_core::reconcile::ObservedIdentity;
-use berth_core::{BATCH_DEVICES_MAX, Backoff, DeviceId, Epoch, Hub, MarkTwins};
-use berth_reconcile::{Leader, Priority, QueryError, QueryResult, served_scope, twin_identity};
+use berth_core::{BATCH_DEVICES_MAX, Backoff, DeviceId, Epoch, Hub, MarkTwins, Timestamp};
+use berth_reconcile::{Leader, served_scope};
 use futures_util::{StreamExt, future, stream};
 
 use super::census::Census;
+use super::old_identity::{OldIdentity, close_old_identity};
 use super::rests::Rests;
 use super::sources::{LeftTwins, Report, Source};
 
@@ -31,6 +31,8 @@ pub(super) struct Tender {
     source: Source,
     report: Report,
     closings: Rests,
+    /// The disabled members whose old identities were left enabled.
+    spared: Vec<DeviceId>,
     restorations: Rests,
     /// The monotonic time until which the twins that a hub has refused get no attempt.
     denied_until: Duration,
@@ -44,6 +46,7 @@ impl Tender {
             source,
             report: Report::default(),
             closings,
+            spared: Vec::new(),
             restorations,
             denied_until: Duration::ZERO,
         }
@@ -73,9 +76,13 @@ impl Tender {
 
     /// Returns true if it has run out of time.
     async fn run_round(&mut self, census: Census, hub: &Hub) -> bool {
-        let Census { counts, due, returned, mut revoked } = census;
+        let Census { counts, due, returned, mut revoked, since, .. } = census;
         let leader = Arc::clone(&self.twins.leader);
-        let closed = std::mem::take(&mut self.report.closed);
+        let mut closed = std::mem::take(&mut self.report.closed);
+        // A revocation during another outage leaves a disabled mapping unchanged, and would go unnoticed.
+        if leader.health.responds(hub.no) == Some(false) {
+            self.spared.drain(..).for_each(|device| _ = closed.remove(&device));
+        }
         let done = revoked.extract_if(.., |(_, device, epoch)| closed.get(device) == Some(epoch));
         self.report.closed = done.map(|(_, device, epoch)| (device, epoch)).collect();
         self.report.refusal = self.closings.keep(revoked.iter().map(|(_, device, _)| device));
@@ -103,8 +110,8 @@ impl Tender {
         let deadline = leader.term.clock.monotonic() + ROUND_TIME_MAX;
         // Old revocations are disabled at both hubs, so the newest go first.
         revoked.sort_by_key(|(revision, ..)| std::cmp::Reverse(*revision));
-        self.close(hub, revoked.into_iter().map(|(_, device, epoch)| (device, epoch)).collect(), deadline)
-            .await;
+        let revoked = revoked.into_iter().map(|(_, device, epoch)| (device, epoch)).collect();
+        self.close(hub, revoked, since, deadline).await;
         self.restore(due, deadline).await;
         leader.term.clock.monotonic() >= deadline
     }
@@ -117,18 +124,27 @@ impl Tender {
         }
     }
 
-    async fn close(&mut self, hub: &Hub, mut revoked: Vec<(DeviceId, Epoch)>, deadline: Duration) {
+    async fn close(
+        &mut self,
+        hub: &Hub,
+        mut revoked: Vec<(DeviceId, Epoch)>,
+        since: Timestamp,
+        deadline: Duration,
+    ) {
         let leader = &*self.twins.leader;
         let clock = &leader.term.clock;
         revoked.retain(|(device, epoch)| self.closings.is_over(device, *epoch, clock.monotonic()));
         let close = async |(device, epoch): (DeviceId, Epoch)| {
-            (close_copy(leader, hub, &device, epoch).await, device, epoch)
+            (close_old_identity(leader, hub, &device, epoch, since).await, device, epoch)
         };
         let in_time = stream::iter(revoked).take_while(|_| future::ready(clock.monotonic() < deadline));
         let results: Vec<_> = in_time.map(close).buffer_unordered(CONCURRENCY_MAX).collect().await;
         for (result, device, epoch) in results {
             match result {
-                Ok(()) => _ = self.report.closed.insert(device, epoch),
+                Ok(identity) => {
+                    self.spared.extend((identity == OldIdentity::Spared).then(|| device.clone()));
+                    self.report.closed.insert(device, epoch);
+                }
                 Err(error) if error.is_from_azure || !error.cause.is_temporary() => {
                     self.closings.add(device, epoch, error.problem, (clock.monotonic(), CLOSING_DELAYS));
                 }
@@ -173,22 +189,6 @@ impl Tender {
             self.restorations.add(device, epoch, problem, (clock.monotonic(), RETRY_DELAYS));
         }
     }
-}
-
-async fn close_copy(leader: &Leader, hub: &Hub, device: &DeviceId, epoch: Epoch) -> QueryResult<()> {
-    let term = &leader.term;
-    // A twin read spares the registry's small quota. A hub hides only the twin of a disabled identity.
-    match term.azure.twin(hub, device, Priority::Urgent).await {
-        Ok(twin) if twin.as_ref().is_none_or(|twin| twin_identity(twin) == ObservedIdentity::Disabled) => {
-            return Ok(());
-        }
-        Err(error) if !error.cause.is_closed_hub() => return Err(error),
-        _ => {}
-    }
-    // The operator may have reinstated the device since the census.
-    let is_current = || matches!(term.mapping(device), Ok(Some(mapping)) if mapping.epoch == epoch);
-    term.azure.disable_identity(hub, device, "its mapping is disabled", |_| is_current()).await?;
-    if is_current() { Ok(()) } else { Err(QueryError::temporary("its mapping has changed")) }
 }
 
 /// Returns true while an evacuation needs the budget of the device's DPS instance.

@@ -85,7 +85,7 @@ impl Azure {
         };
         Ok(HubFact::Has(HubIdentity {
             is_connected: found.connection_state == Some(ConnectionState::Connected),
-            last_active: activity(found.last_activity_time),
+            last_active: timestamp(found.last_activity_time),
             status: identity_status(found.is_enabled(), found.status_reason.as_deref()),
         }))
     }
@@ -136,7 +136,7 @@ impl Azure {
         let Some(twin) = self.twin(hub, device, priority).await? else { return Ok(HubFact::Lacks) };
         Ok(HubFact::Has(HubIdentity {
             is_connected: twin.connection_state == Some(ConnectionState::Connected),
-            last_active: activity(twin.last_activity_time),
+            last_active: timestamp(twin.last_activity_time),
             status: identity_status(twin.is_enabled(), twin.status_reason.as_deref()),
         }))
     }
@@ -363,7 +363,8 @@ fn identity_status(is_enabled: bool, reason: Option<&str>) -> IdentityStatus {
     }
 }
 
-fn activity(time: Option<berth_azure::Timestamp>) -> Option<Timestamp> {
+/// Converts a time that Azure reports. Its placeholder for "never" becomes `None`.
+pub fn timestamp(time: Option<berth_azure::Timestamp>) -> Option<Timestamp> {
     Some(Timestamp(millis(time?.since_unix()?)))
 }
 

@@ -177,6 +177,12 @@ fn deleted_initial_key_stays_deleted() {
 }
 
 #[test]
+fn key_that_the_enrollment_has_gained_is_restored() {
+    let (old, current) = (Twin::created(&json!({"a": 2}), BEFORE_S), Twin::created(&json!({}), ARRIVAL_S));
+    assert_eq!(merge_desired(&old, &current, Some(&json!({"a": 1})), false).0, json!({"a": 2}));
+}
+
+#[test]
 fn later_write_at_the_old_hub_wins() {
     let old = Twin::created(&json!({"a": 1, "b": 1}), BEFORE_S).written(&json!({"a": 3}), LATER_S + 1);
     let current = Twin::created(&json!({}), ARRIVAL_S).written(&json!({"a": 2, "b": 2}), LATER_S);
