@@ -54,14 +54,14 @@ async fn old_nodes_with_unequal_tails_reach_the_floor_while_one_is_down() {
     let late = cluster.start(1 - leader, FEATURE_LEVEL).await.unwrap();
     cluster.nodes.push(late);
     cluster.wait_until_ready().await;
-    let mut digests = Vec::new();
     for (index, node) in cluster.nodes.iter().enumerate() {
         assert_eq!(cluster.mapping(index, Consistency::Linearizable).await.unwrap().1, HUBS[1]);
         let snapshot = node.directory().newest();
         assert_eq!(snapshot.topology().hubs().count(), 4, "an old entry was applied by the new rules");
-        digests.push(snapshot.digest());
     }
-    assert_eq!(digests, [digests[0]; 3]);
+    // The last node lets the leader raise the level again, so one reading can span that entry.
+    let digest = |index: usize| cluster.nodes[index].directory().newest().digest();
+    until("the replicas are equal", || [1, 2].map(digest) == [digest(0); 2]).await;
     cluster.stop_all().await;
 }
 
