@@ -1,5 +1,6 @@
 //! Backups, restores and the loss of a majority.
 
+mod authority;
 pub mod hold;
 mod rebuild;
 mod recover;

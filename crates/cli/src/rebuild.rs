@@ -72,6 +72,7 @@ pub(crate) async fn find_live_peers(image: &Image, tls: Option<Tls>) -> Result<V
     for (id, probe) in probes {
         let Some((node, hello)) = probe.await.map_err(refused)?? else { continue };
         if read_uuid(&hello.cluster) != Some(cluster.id)
+            || hello.newcomer_epoch > 0
             || hello.restore_epoch < u64::from(cluster.restore_epoch)
         {
             continue;
@@ -154,6 +155,7 @@ impl NewNode {
             known_epoch,
             now_ms: started_ms,
         };
+        let newcomer_from = (!is_new_cluster).then(|| image.cluster().restore_epoch.into());
         let restored = image.restore(&files.staging(), &options).map_err(refused)?;
         let (cluster, restore_epoch) = (restored.cluster.id, u64::from(restored.cluster.restore_epoch));
         let (node_id, incarnation) = (restored.node_id, options.node.incarnation);
@@ -164,6 +166,7 @@ impl NewNode {
             cluster,
             restore_epoch,
             former_peers,
+            newcomer_from,
         };
         write_restored(&files.staging(), identity).map_err(refused)?;
         // The restore epoch is a Unix second. Let it pass, so that the next restore gets a higher one.

@@ -44,7 +44,7 @@ pub(crate) async fn run(common: &GlobalArgs, args: RestoreArgs, screen: &mut Scr
     let (source, backup) = args.source.load().await?;
     if !args.as_new_cluster {
         check_clock(&backup)?;
-        check_cluster_is_down(&backup, tls, screen).await?;
+        check_cluster_is_down(&backup, tls).await?;
     }
     let files = Replacement::begin(&args.data_dir).map_err(refused)?;
     check_empty(&args.data_dir)?;
@@ -93,11 +93,7 @@ fn check_clock(backup: &Backup) -> Result<(), Failure> {
     )))
 }
 
-async fn check_cluster_is_down(
-    backup: &Backup,
-    tls: Option<Tls>,
-    screen: &mut Screen,
-) -> Result<(), Failure> {
+async fn check_cluster_is_down(backup: &Backup, tls: Option<Tls>) -> Result<(), Failure> {
     let peers = find_live_peers(&backup.image, tls).await?;
     if is_quorum(&backup.image, &peers.iter().map(|peer| peer.id).collect()) {
         return Err(refused(format!(
@@ -107,11 +103,11 @@ async fn check_cluster_is_down(
         )));
     }
     if !peers.is_empty() {
-        screen.print_diagnostic(&format!(
-            "warning: part of the old cluster is running ({}) and may have newer data. To keep that data, run \
-             `berth recover` there and do not start this node",
+        return Err(refused(format!(
+            "part of the backup's cluster is running ({}) and may have newer data. To keep that data, stop the node and \
+             run `berth recover` there. To discard it, stop the node and repeat this command",
             names(&peers)
-        ));
+        )));
     }
     Ok(())
 }

@@ -126,6 +126,11 @@ pub(crate) async fn run(
     }
     let config = args.config(common)?;
     if args.check {
+        config
+            .backup
+            .iter()
+            .try_for_each(|backup| backup.check_keep())
+            .map_err(|error| Failure::refused(error.to_string()))?;
         Node::check(config).await.map_err(|error| Failure::refused(error.to_string()))?;
         return service::print_valid(args.config.as_deref(), screen);
     }

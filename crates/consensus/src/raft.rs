@@ -35,6 +35,7 @@ pub mod machine;
 mod maintenance;
 pub mod membership;
 pub mod network;
+mod newcomer;
 pub mod node;
 pub mod peer_service;
 mod probe;

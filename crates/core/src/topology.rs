@@ -323,6 +323,11 @@ impl Topology {
         self.routes.values()
     }
 
+    /// Returns false for a new cluster, and for one whose nodes have all started without their data.
+    pub fn has_had_hub(&self) -> bool {
+        self.next_hub > 0
+    }
+
     /// Returns the next stamp, hub and scope numbers. A checkpoint must store them with the objects.
     pub fn next_numbers(&self) -> (u32, u32, u16) {
         (self.next_stamp, self.next_hub, self.next_scope)

@@ -1314,6 +1314,9 @@ pub struct HelloRequest {
     /// Index of the last entry that the sender has applied. Unset if it wants no sample.
     #[prost(uint64, optional, tag = "6")]
     pub applied_index: ::core::option::Option<u64>,
+    /// See `HelloResponse.founder`.
+    #[prost(bytes = "bytes", tag = "7")]
+    pub founder: ::prost::bytes::Bytes,
 }
 /// A node's state after one entry. Replicas have equal samples at equal indexes.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1413,6 +1416,12 @@ pub struct HelloResponse {
     /// True if the node can neither serve at the cluster's feature level nor raise it.
     #[prost(bool, tag = "34")]
     pub below_floor: bool,
+    /// UUID of the data directory with which the restore began, or empty. Of two restores of one epoch, the higher wins.
+    #[prost(bytes = "bytes", tag = "35")]
+    pub founder: ::prost::bytes::Bytes,
+    /// The restore epoch of a node that has yet to decide whether it serves, or 0. Such a node reports only its identity.
+    #[prost(uint64, tag = "36")]
+    pub newcomer_epoch: u64,
 }
 /// Request for `Join`.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1448,6 +1457,9 @@ pub struct JoinResponse {
     /// The cluster's restore epoch.
     #[prost(uint64, tag = "3")]
     pub restore_epoch: u64,
+    /// See `HelloResponse.founder`.
+    #[prost(bytes = "bytes", tag = "4")]
+    pub founder: ::prost::bytes::Bytes,
 }
 /// Request for `Vote`.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

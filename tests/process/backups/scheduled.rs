@@ -110,8 +110,49 @@ async fn failing_schedule_is_reported_and_recovers() {
     };
     assert!(eventually(|| status(true)).await.unwrap()["backup"]["age_seconds"].is_null());
     assert!(eventually(|| async { cluster.metric(0, "berth_backup_failures_total") }).await > Some(0));
-    fs::remove_file(path).unwrap();
-    assert!(eventually(|| status(false)).await.unwrap()["backup"]["age_seconds"].is_u64());
+    json_output(&cluster, "stamp create s");
+    fs::remove_file(&path).unwrap();
+    eventually(|| status(false)).await.unwrap();
+    wait_for(&open(&path.display().to_string(), "managed-identity"), |names| !names.is_empty()).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn first_backup_has_the_topology() {
+    let temp = tempfile::tempdir().unwrap();
+    let cluster = start(1, &format!("to = {:?}", temp.path())).await;
+    eventually(|| async { cluster.log(0).contains("has no topology yet").then_some(()) }).await.unwrap();
+    json_output(&cluster, "stamp create s");
+    let names =
+        wait_for(&open(&temp.path().display().to_string(), "managed-identity"), |names| !names.is_empty())
+            .await;
+    assert!(names.iter().all(|name| name.revision > 0), "{names:?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn copy_skips_the_target_of_its_original() {
+    let temp = tempfile::tempdir().unwrap();
+    let folder = temp.path().display().to_string();
+    let mut cluster = start(1, &format!("to = {folder:?}")).await;
+    json_output(&cluster, "stamp create s");
+    wait_for(&open(&folder, "managed-identity"), |names| !names.is_empty()).await;
+    super::restore::wipe(&mut cluster, 0);
+    run(
+        0,
+        &format!("restore {folder} --as-new-cluster --data-dir {}", super::restore::data_dir(&cluster, 0)),
+    );
+    cluster.spawn(0);
+    eventually(|| async { cluster.log(0).contains("this cluster is a copy, and").then_some(()) })
+        .await
+        .unwrap();
+    run(0, &format!("backup verify {folder}"));
+}
+
+#[test]
+fn keeping_backups_for_six_minutes_fails_the_check() {
+    let temp = tempfile::tempdir().unwrap();
+    let file = temp.path().join("berth.toml");
+    fs::write(&file, format!("data_dir = {0:?}\n[backup]\nto = {0:?}\nkeep = '6m'", temp.path())).unwrap();
+    assert!(run(1, &format!("server --check --config {}", file.display())).contains("write months as days"));
 }
 
 /// Creates the container `backups`. Returns the account SAS that it used.

@@ -155,6 +155,7 @@ pub(super) async fn assemble(
         hash_key: seed.hash_key,
         founder_levels,
     };
+    let configured = start.addresses();
     upkeep.spawn(&mut tasks, "founders", move |up| {
         founders::promote_replacements(up.raft, up.links, up.membership, start.clone())
     });
@@ -167,7 +168,9 @@ pub(super) async fn assemble(
     });
     upkeep.spawn(&mut tasks, "succession", |up| succession::run(up.links, up.membership));
     upkeep.spawn(&mut tasks, "own-term", async |up| up.links.detector().watch_own_term(&up.raft).await);
-    upkeep.spawn(&mut tasks, "former-peers", |up| removal::notify_former_peers(up.links));
+    upkeep.spawn(&mut tasks, "former-peers", move |up| {
+        removal::notify_former_peers(up.links, configured.clone())
+    });
     upkeep.spawn(&mut tasks, "removal", move |up| removal::watch(up.raft, up.links, Arc::clone(&port)));
     upkeep.spawn(&mut tasks, "level-floor", |up| floor::raise(up.raft, up.links, up.membership));
     let upgrade_clock = Arc::clone(&clock);

@@ -20,7 +20,7 @@ use super::identity::{IdentityError, read_uuid, uuid_bytes};
 use super::machine::MachineView;
 use super::network::{PEERS_QUERIED_MAX, PeerLinks};
 use super::peer_service::FOUNDING_INDEX;
-use super::snapshot;
+use super::{newcomer, snapshot};
 
 /// Timeout for all founders to start, and for the removal of a wiped founder.
 const BOOTSTRAP_TIMEOUT: Duration = Duration::from_secs(600);
@@ -45,6 +45,17 @@ pub enum StartMode {
     Rejoin(Vec<(String, String)>),
     /// Joins an existing cluster through these peer addresses, tried in order.
     Join(Vec<String>),
+}
+
+impl StartMode {
+    /// Returns the peer addresses in the settings.
+    pub(super) fn addresses(&self) -> Vec<String> {
+        match self {
+            Self::Single => Vec::new(),
+            Self::Bootstrap(list) | Self::Rejoin(list) => list.iter().map(|(_, addr)| addr.clone()).collect(),
+            Self::Join(addrs) => addrs.clone(),
+        }
+    }
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -113,6 +124,7 @@ pub async fn resolve_node(
     // proves participation, even if the node had no time to record that in its identity.
     if let (Some(node_id), true) = (identity.node_id, identity.has_participated || has_log) {
         enable_hello();
+        newcomer::decide(links, start).await?;
         return Ok(ResolvedNode::member(node_id));
     }
     let cluster_id = identity.cluster.unwrap_or(cluster_id);
@@ -292,18 +304,18 @@ async fn query_founders(
 }
 
 /// Publishes and logs the reason why startup is waiting. Dropping it clears the reason.
-struct StartupWait<'a> {
+pub(super) struct StartupWait<'a> {
     links: &'a PeerLinks,
     started: Instant,
     logged: Instant,
 }
 
 impl<'a> StartupWait<'a> {
-    fn new(links: &'a PeerLinks) -> Self {
+    pub(super) fn new(links: &'a PeerLinks) -> Self {
         Self { links, started: Instant::now(), logged: Instant::now() }
     }
 
-    async fn pause(&mut self, reason: &str) {
+    pub(super) async fn pause(&mut self, reason: &str) {
         if self.links.identity_store().set_startup_wait(Some(reason)) || self.logged.elapsed() >= LOG_INTERVAL
         {
             tracing::info!("{reason}");
@@ -390,6 +402,7 @@ async fn join(
         identity.node_id = Some(response.node_id);
         identity.cluster = Some(cluster);
         identity.restore_epoch = response.restore_epoch;
+        identity.founder = read_uuid(&response.founder);
     })?;
     Ok(ResolvedNode::member(response.node_id))
 }

@@ -48,6 +48,10 @@ impl AddressBook {
         announced.insert(name, addr);
     }
 
+    pub(super) fn announced(&self) -> Vec<String> {
+        self.announced.lock().values().cloned().collect()
+    }
+
     pub(super) fn moved(&self, id: u64) -> Option<String> {
         self.moved.lock().get(&id).cloned()
     }

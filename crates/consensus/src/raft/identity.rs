@@ -65,6 +65,12 @@ pub struct Identity {
     pub superseded_by: Option<u64>,
     /// Peer addresses of the nodes that this node superseded.
     pub former_peers: BTreeSet<String>,
+    /// The incarnation of the restore's first node. It orders two restores of the same epoch.
+    pub founder: Option<Uuid>,
+    /// Set until a restored or recovered node has decided to serve. It is the restore epoch of the node's data.
+    pub newcomer_from: Option<u64>,
+    /// The peer address at which a newcomer has found its cluster serving. If set, the node refuses to start.
+    pub yielded_to: Option<String>,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -93,6 +99,13 @@ pub enum IdentityError {
         /// The marker file that overrides this check.
         moved: PathBuf,
     },
+    #[error(
+        "this restored or recovered node has stopped, because its cluster already serves at {addr}. Its data is \
+         unchanged. To join that cluster, move the data directory aside, and start with an empty one and {}. To \
+         replace it, stop all its nodes, and run `berth recover` on this node's data directory",
+        berth_io::shell::option("--join", addr)
+    )]
+    Yielded { addr: String },
     #[error("cannot start from {dir}: {rejection}")]
     Rejected { dir: PathBuf, rejection: PeerRejection },
 }
@@ -159,6 +172,7 @@ pub fn check_identity(dir: &Path, name: &str) -> Result<Option<Identity>, Identi
         Some(found) if found.name != name => {
             Err(IdentityError::WrongName { path, found: found.name, expected: name.to_owned() })
         }
+        Some(Identity { yielded_to: Some(addr), .. }) => Err(IdentityError::Yielded { addr }),
         Some(Identity { superseded_by: Some(current), restore_epoch: ours, .. }) => {
             let rejection = PeerRejection::Superseded { ours, current };
             Err(IdentityError::Rejected { dir: dir.to_path_buf(), rejection })
@@ -229,7 +243,7 @@ impl IdentityStore {
         let value = |key: &str| status.metadata().get(key).and_then(|value| value.to_str().ok());
         let identity = self.identity();
         if let Some(epoch) = value(EPOCH_KEY).and_then(|epoch| epoch.parse().ok()) {
-            let _ = self.check_epoch(identity.cluster, epoch);
+            let _ = self.check_epoch(identity.cluster, epoch, None);
         } else if let (Some(REMOVED), Some(from)) = (value(REJECTION_KEY), identity.node_id) {
             self.expulsion.send_replace(Some(PeerRejection::Removed { from }));
         }
@@ -324,7 +338,7 @@ impl IdentityStore {
             return Err(PeerRejection::WrongCluster { ours, theirs });
         }
         // Compare epochs first. A superseded caller has outdated incarnations, which must not stop this node.
-        self.check_epoch(Some(theirs), envelope.restore_epoch)?;
+        self.check_epoch(Some(theirs), envelope.restore_epoch, None)?;
         if identity.node_id != Some(envelope.to) {
             return Err(PeerRejection::WrongNode { ours: identity.node_id, addressee: envelope.to });
         }

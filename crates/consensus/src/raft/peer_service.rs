@@ -31,14 +31,14 @@ use self::barrier::BarrierResponder;
 pub use self::handles::RaftHandles;
 use super::clock::Clock;
 use super::fitness::local_facts;
-use super::identity::{PeerCaller, PeerRejection, read_uuid, rejection_status, uuid_bytes};
+use super::identity::{Identity, PeerCaller, PeerRejection, read_uuid, rejection_status, uuid_bytes};
 use super::machine::Raft;
 use super::membership::{JoiningNode, MembershipError};
 use super::network::{PEER_MESSAGE_BYTES_MAX, PeerLinks};
 use super::quorum::current_role;
 use super::read_index::{ReadError, Role};
 use super::status::current_leader;
-use super::{snapshot, wire};
+use super::{newcomer, snapshot, wire};
 use crate::metrics::WorkMetrics;
 
 /// Maximum concurrent checkpoint downloads. Each reads the disk at full speed.
@@ -233,8 +233,18 @@ impl PeerService for PeerPort {
         let identity = self.links.identity_store().identity();
         let caller = request.into_inner();
         let cluster = read_uuid(&caller.cluster);
+        if identity.newcomer_from.is_some() {
+            if cluster == identity.cluster {
+                self.links.addresses().announce(caller.name, caller.peer_addr);
+            }
+            return Ok(Response::new(newcomer::hello(identity)));
+        }
         // A superseded caller still gets the response, which contains the current epoch.
-        if self.links.identity_store().check_epoch(cluster, caller.restore_epoch).is_ok()
+        if self
+            .links
+            .identity_store()
+            .check_epoch(cluster, caller.restore_epoch, read_uuid(&caller.founder))
+            .is_ok()
             && cluster == identity.cluster
         {
             self.links.addresses().announce(caller.name, caller.peer_addr);
@@ -252,6 +262,7 @@ impl PeerService for PeerPort {
             client_addr: self.node.client_addr.clone(),
             feature_level: self.links.view().feature_levels().supported,
             restore_epoch: identity.restore_epoch,
+            founder: uuid_bytes(identity.founder),
             last_log: last_log.or(self.stored_last_log).as_ref().map(wire::position),
             clock_ms: self.clock.now_ms(),
             security: self.links.security.lock().clone(),
@@ -270,11 +281,12 @@ impl PeerService for PeerPort {
         let joiner = parse_joining_node(&request)?;
         match handles.membership.admit(joiner).await {
             Ok((cluster, node_id)) => {
-                let restore_epoch = self.links.identity_store().identity().restore_epoch;
+                let Identity { restore_epoch, founder, .. } = self.links.identity_store().identity();
                 Ok(Response::new(pb::JoinResponse {
                     cluster: uuid_bytes(Some(cluster)),
                     node_id,
                     restore_epoch,
+                    founder: uuid_bytes(founder),
                 }))
             }
             Err(MembershipError::NotLeader { leader: Some((_, leader)) }) if !request.forwarded => {

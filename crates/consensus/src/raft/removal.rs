@@ -42,10 +42,15 @@ pub(super) async fn watch(raft: Raft, links: Arc<PeerLinks>, port: Arc<PeerPort>
 /// Probes the addresses that the cluster had before its restore. A superseded node stops when it receives the probe.
 ///
 /// Old nodes may not know any current address. A majority of them would otherwise run as a second cluster.
-pub(super) async fn notify_former_peers(links: Arc<PeerLinks>) {
+/// Another restore may have started at one of the `configured` addresses while it could not reach this node.
+pub(super) async fn notify_former_peers(links: Arc<PeerLinks>, configured: Vec<String>) {
     let notify = async |addr: String| loop {
         links.hello_former_peer(&addr).await;
         tokio::time::sleep(POLL_INTERVAL).await;
     };
-    join_all(links.identity_store().identity().former_peers.into_iter().map(notify)).await;
+    let mut addrs = links.identity_store().identity().former_peers;
+    if !addrs.is_empty() {
+        addrs.extend(configured);
+    }
+    join_all(addrs.into_iter().map(notify)).await;
 }

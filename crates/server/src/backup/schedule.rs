@@ -9,15 +9,17 @@ use berth_backup::file::Header;
 use berth_backup::target::{AzureAccess, BackupName, Location, Target, Upload};
 use berth_consensus::directory::Directory;
 use berth_consensus::raft::{Clock, RaftNode};
-use berth_core::Backoff;
+use berth_core::{Backoff, Revision};
 use berth_edge::audit::{AuditLog, AuditResult};
 use berth_proto::convert::Consistency;
 use berth_reconcile::Reconciler;
+use berth_store::machine::{AzureHold, Snapshot};
 use tokio::sync::Mutex;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
+use super::growth::Growth;
 use super::source::{BackupSource, PendingBackup};
-use super::state::ScheduleState;
+use super::state::{ScheduleState, Skip};
 use crate::config::{BackupConfig, Config};
 
 const LIST_INTERVAL: Duration = Duration::from_secs(60);
@@ -67,7 +69,7 @@ impl Scheduler {
         let mut backoff = Backoff::new(DELAY_MIN, LIST_INTERVAL.min(self.config.interval));
         loop {
             if raft.leading_term().is_none() {
-                self.state.record(&self.refresh_age().await);
+                self.state.record(&self.refresh_age().await.map(drop));
             }
             sleep(backoff.next_delay()).await;
         }
@@ -75,8 +77,9 @@ impl Scheduler {
 
     async fn lead(&self) {
         let mut backoff = Backoff::new(DELAY_MIN, RETRY_DELAY_MAX.min(self.config.interval));
+        let mut growth = Growth::default();
         loop {
-            let result = self.back_up_if_due().await;
+            let result = self.back_up_if_due(&mut growth).await;
             self.state.record(&result);
             if let Err(error) = result {
                 let retry_delay = backoff.next_delay();
@@ -84,16 +87,38 @@ impl Scheduler {
                 sleep(retry_delay).await;
             } else {
                 backoff.reset();
-                sleep(self.state.until_due().min(LIST_INTERVAL)).await;
+                self.wait().await;
             }
         }
     }
 
-    async fn back_up_if_due(&self) -> io::Result<()> {
-        self.refresh_age().await?;
-        if !self.state.until_due().is_zero() {
+    /// Returns when a backup may be due.
+    async fn wait(&self) {
+        match self.state.skip() {
+            None => sleep(self.state.until_due().min(LIST_INTERVAL)).await,
+            Some(Skip::SharedTarget) => sleep(LIST_INTERVAL).await,
+            Some(Skip::NoTopology) => {
+                let end = Instant::now() + LIST_INTERVAL.min(self.config.interval);
+                while Instant::now() < end && is_blank(&self.directory.newest()) {
+                    sleep(DELAY_MIN).await;
+                }
+            }
+        }
+    }
+
+    async fn back_up_if_due(&self, growth: &mut Growth) -> io::Result<()> {
+        let newest = self.refresh_age().await?;
+        if self.state.skip().is_some() {
             return Ok(());
         }
+        let has_grown = match newest {
+            Some(newest) => growth.has_ended(&self.directory.newest(), Revision(newest.revision)).await,
+            None => false,
+        };
+        if !has_grown && !self.state.until_due().is_zero() {
+            return Ok(());
+        }
+        let devices = self.directory.newest().device_count();
         let pending = self.source.open(Consistency::Linearizable).await.map_err(io::Error::other)?;
         // The end of the term drops this future and its token, which stops the upload.
         let token = Arc::new(());
@@ -102,21 +127,35 @@ impl Scheduler {
         let audit = self.audit.clone();
         self.with_target(move |target| store_backup(target, pending, &config, term, &audit)).await?;
         self.state.set_age(Some(Duration::from_millis(self.clock.now_ms().saturating_sub(created_ms))));
+        growth.backed_up(devices);
         Ok(())
     }
 
-    async fn refresh_age(&self) -> io::Result<()> {
+    /// Returns this cluster's newest backup.
+    async fn refresh_age(&self) -> io::Result<Option<BackupName>> {
         let identity =
             self.directory.newest().cluster().map(|cluster| (cluster.id.to_string(), cluster.restore_epoch));
-        let Some((cluster_id, restore_epoch)) = identity else { return Ok(()) };
-        let backups = self.with_target(Target::backups).await?;
-        let now_ms = self.clock.now_ms();
-        let own = backups
-            .iter()
-            .filter(|name| name.cluster_id == cluster_id && name.restore_epoch == restore_epoch);
-        let newest_ms = own.map(|name| name.created_ms).filter(|ms| *ms <= now_ms + CLOCK_SKEW_MAX_MS).max();
-        self.state.set_age(newest_ms.map(|ms| Duration::from_millis(now_ms.saturating_sub(ms))));
-        Ok(())
+        let Some((cluster_id, restore_epoch)) = identity else { return Ok(None) };
+        let mut backups = self.with_target(Target::backups).await?;
+        let (now_ms, snapshot) = (self.clock.now_ms(), self.directory.newest());
+        let is_copy = snapshot.meta().azure_hold == Some(AzureHold::Permanent);
+        let skip = if is_copy && backups.iter().any(|name| name.cluster_id != cluster_id) {
+            Some(Skip::SharedTarget)
+        } else {
+            is_blank(&snapshot).then_some(Skip::NoTopology)
+        };
+        if self.state.set_skip(skip)
+            && let Some(skip) = skip
+        {
+            tracing::info!(to = %self.config.to, "scheduled backups are skipped: {}", skip.reason());
+        }
+        backups.retain(|name| name.cluster_id == cluster_id && name.restore_epoch == restore_epoch);
+        backups.retain(|name| name.created_ms <= now_ms + CLOCK_SKEW_MAX_MS);
+        let newest = backups.into_iter().max_by_key(|name| name.created_ms);
+        self.state.set_age(
+            newest.as_ref().map(|name| Duration::from_millis(now_ms.saturating_sub(name.created_ms))),
+        );
+        Ok(newest)
     }
 
     /// Opens the target for each use, so that a rotated key takes effect.
@@ -146,6 +185,11 @@ impl Scheduler {
     }
 }
 
+/// Returns true if the directory has never had a topology, and has no device.
+fn is_blank(snapshot: &Snapshot) -> bool {
+    snapshot.topology().next_numbers() == (0, 0, 0) && snapshot.device_count() == 0
+}
+
 /// Uploads and commits one backup. A target that forbids deletion still gets its backups.
 fn store_backup(
     target: &Target,
@@ -167,7 +211,9 @@ fn store_backup(
     target.commit(&name, &written.sha256)?;
     record.finish(AuditResult::Ok);
     tracing::info!(to = %config.to, %name, bytes = written.bytes, "the scheduled backup is complete");
-    if let Err(error) = target.delete_expired(&name, config.keep.as_secs() * 1_000) {
+    if let Err(error) = config.check_keep() {
+        tracing::warn!(%error, "no backup expires");
+    } else if let Err(error) = target.delete_expired(&name, config.keep.as_secs() * 1_000) {
         tracing::warn!(to = %config.to, %error, "cannot delete expired backups");
     }
     Ok(())

@@ -33,6 +33,27 @@ struct Observed {
     newest: Option<(Duration, Instant)>,
     error: Option<String>,
     failures: u64,
+    skip: Option<Skip>,
+    /// The last time at which backups were skipped.
+    skipped_at: Option<Instant>,
+}
+
+/// Why the schedule writes no backup.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Skip {
+    NoTopology,
+    SharedTarget,
+}
+
+impl Skip {
+    pub(super) fn reason(self) -> &'static str {
+        match self {
+            Self::NoTopology => "the cluster has no topology yet",
+            Self::SharedTarget => {
+                "this cluster is a copy, and the target has the backups of another; to keep the copy, give it its own target"
+            }
+        }
+    }
 }
 
 impl ScheduleState {
@@ -42,6 +63,19 @@ impl ScheduleState {
 
     pub(super) fn set_age(&self, age: Option<Duration>) {
         self.observed.lock().newest = age.map(|age| (age, Instant::now()));
+    }
+
+    pub(super) fn skip(&self) -> Option<Skip> {
+        self.observed.lock().skip
+    }
+
+    /// Returns true if the reason has changed.
+    pub(super) fn set_skip(&self, skip: Option<Skip>) -> bool {
+        let mut observed = self.observed.lock();
+        if observed.skip.or(skip).is_some() {
+            observed.skipped_at = Some(Instant::now());
+        }
+        std::mem::replace(&mut observed.skip, skip) != skip
     }
 
     pub(super) fn record(&self, result: &std::io::Result<()>) {
@@ -67,7 +101,9 @@ impl ScheduleState {
     }
 
     pub(crate) fn condition(&self) -> Option<v1::Condition> {
-        let overdue_for = self.age().map_or(self.started.elapsed(), |age| age.saturating_sub(self.interval));
+        let expected_since = self.observed.lock().skipped_at.unwrap_or(self.started);
+        let age = self.age().filter(|_| self.skip().is_none());
+        let overdue_for = age.map_or(expected_since.elapsed(), |age| age.saturating_sub(self.interval));
         let (kind, problem, fix) = match &self.observed.lock().error {
             Some(error) => (
                 ConditionKind::BackupFailing,
@@ -87,9 +123,11 @@ impl ScheduleState {
 
 impl Collector for ScheduleState {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
-        let help = "Age of the newest complete scheduled backup; infinite if none is known";
+        let help = "Age of the newest complete scheduled backup; infinite if none is known, and NaN while backups are skipped";
         let metric = encoder.encode_descriptor("berth_backup_age_seconds", help, None, MetricType::Gauge)?;
+        let is_failing = self.observed.lock().error.is_some();
         match self.age() {
+            _ if self.skip().is_some() && !is_failing => ConstGauge::new(f64::NAN).encode(metric)?,
             Some(age) => ConstGauge::new(age.as_secs().cast_signed()).encode(metric)?,
             None => ConstGauge::new(f64::INFINITY).encode(metric)?,
         }

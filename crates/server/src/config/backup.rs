@@ -34,6 +34,20 @@ pub struct BackupConfig {
     pub credential: CredentialRef,
 }
 
+impl BackupConfig {
+    /// Fails for a value such as `6m`, which was meant as six months and would delete every earlier backup.
+    ///
+    /// A node still starts with it.
+    pub fn check_keep(&self) -> Result<(), ConfigError> {
+        if self.keep >= self.interval {
+            return Ok(());
+        }
+        let problem =
+            "is shorter than backup.full_every; `m` means minutes, so write months as days, such as 180d";
+        Err(invalid_value("backup.keep", format!("{}s", self.keep.as_secs()), problem))
+    }
+}
+
 impl BackupSettings {
     /// Returns `None` if no target is set.
     pub(super) fn resolve(self) -> Result<Option<BackupConfig>, ConfigError> {

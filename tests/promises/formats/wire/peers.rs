@@ -70,7 +70,7 @@ goldens! {
         feature_level: 1,
     } => "0a066e6f64652d341210000000000000000000000000000000021a0d31302e302e302e343a37343031220d31302e\
         302e302e343a3734303028013001";
-    join_response: internal::JoinResponse { cluster: uuid(1), node_id: 4, restore_epoch: 0 }
+    join_response: internal::JoinResponse { cluster: uuid(1), node_id: 4, ..Default::default() }
         => "0a10000000000000000000000000000000011004";
     vote_request: internal::VoteRequest {
         vote: Some(internal::VoteState { term: 5, node: 2, committed: false }),

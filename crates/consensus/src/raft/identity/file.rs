@@ -76,6 +76,15 @@ pub(super) fn render(identity: &Identity) -> String {
     for addr in &identity.former_peers {
         let _ = writeln!(text, "former-peer {addr}");
     }
+    if let Some(founder) = identity.founder {
+        let _ = writeln!(text, "founder {founder}");
+    }
+    if let Some(epoch) = identity.newcomer_from {
+        let _ = writeln!(text, "newcomer-from {epoch}");
+    }
+    if let Some(addr) = &identity.yielded_to {
+        let _ = writeln!(text, "yielded-to {addr}");
+    }
     let checksum = xxh3_64(text.as_bytes());
     let _ = writeln!(text, "check {checksum:016x}");
     text
@@ -96,6 +105,7 @@ pub(super) fn parse(bytes: &[u8]) -> Result<Identity, String> {
     let (mut incarnation, mut name, mut node_id, mut cluster) = (None, None, None, None);
     let (mut settled, mut created, mut peers) = (false, None, BTreeMap::new());
     let (mut restore_epoch, mut superseded_by, mut former_peers) = (0, None, BTreeSet::new());
+    let (mut founder, mut newcomer_from, mut yielded_to) = (None, None, None);
     for line in lines {
         let (key, value) = line.split_once(' ').ok_or_else(|| format!("the line {line:?} has no value"))?;
         let malformed = |_| format!("malformed line {line:?}");
@@ -108,6 +118,9 @@ pub(super) fn parse(bytes: &[u8]) -> Result<Identity, String> {
             "made" => created = Some(value.parse().map_err(|_: std::num::ParseIntError| malformed(()))?),
             "restore-epoch" => restore_epoch = value.parse::<u64>().map_err(|_| malformed(()))?,
             "superseded-by" => superseded_by = Some(value.parse::<u64>().map_err(|_| malformed(()))?),
+            "founder" => founder = Some(value.parse::<Uuid>().map_err(|_| malformed(()))?),
+            "newcomer-from" => newcomer_from = Some(value.parse::<u64>().map_err(|_| malformed(()))?),
+            "yielded-to" => yielded_to = Some(value.to_owned()),
             "former-peer" => {
                 former_peers.insert(value.to_owned());
             }
@@ -130,6 +143,9 @@ pub(super) fn parse(bytes: &[u8]) -> Result<Identity, String> {
         restore_epoch,
         superseded_by,
         former_peers,
+        founder,
+        newcomer_from,
+        yielded_to,
     })
 }
 

@@ -61,6 +61,27 @@ fn copied_directory_is_rejected_until_marked_moved() {
     open(&dir.path().join("renamed")).check_not_copied().unwrap();
 }
 
+#[test]
+fn tie_of_two_restores_has_one_winner() {
+    let cluster = Some(Uuid::from_u128(9));
+    let survives = |ours: u128, theirs: Option<u128>| {
+        let dir = tempfile::tempdir().unwrap();
+        let store = IdentityStore::open(dir.path(), "n1", Uuid::from_u128(1)).unwrap();
+        let founder = Some(Uuid::from_u128(ours));
+        store
+            .update(|identity| {
+                (identity.cluster, identity.restore_epoch, identity.founder) = (cluster, 7, founder)
+            })
+            .unwrap();
+        let _ = store.check_epoch(cluster, 7, theirs.map(Uuid::from_u128));
+        check_identity(dir.path(), "n1").is_ok()
+    };
+    assert_eq!(
+        [survives(1, Some(2)), survives(2, Some(1)), survives(1, Some(1)), survives(1, None)],
+        [false, true, true, true]
+    );
+}
+
 /// Later releases must be able to read this file.
 #[test]
 fn file_format_is_stable() {
@@ -90,7 +111,7 @@ check 8f130672e2fd967b
 proptest! {
     #[test]
     fn bit_flip_is_detected(at in 0usize..400, bit in 0u8..8) {
-        let identity = Identity { incarnation: Uuid::from_u128(1), name: "n1".into(), node_id: Some(3), cluster: None, has_participated: true, created: Some(5), peers: BTreeMap::from([(2, "a:1".to_owned())]), restore_epoch: 7, superseded_by: Some(8), former_peers: ["b:1".to_owned()].into() };
+        let identity = Identity { incarnation: Uuid::from_u128(1), name: "n1".into(), node_id: Some(3), cluster: None, has_participated: true, created: Some(5), peers: BTreeMap::from([(2, "a:1".to_owned())]), restore_epoch: 7, superseded_by: Some(8), former_peers: ["b:1".to_owned()].into(), founder: Some(Uuid::from_u128(2)), newcomer_from: Some(6), yielded_to: Some("c:1".to_owned()) };
         let mut bytes = render(&identity).into_bytes();
         prop_assert_eq!(parse(&bytes), Ok(identity));
         let at = at % (bytes.len() - 1);

@@ -48,6 +48,12 @@ impl PeerLinks {
         let _ = self.hello_on(Lane::FormerPeers, addr).await;
     }
 
+    /// Like [`probe_peer`], with this node's credentials.
+    pub(in crate::raft) async fn probe(&self, addr: &str) -> Option<pb::HelloResponse> {
+        let mut client = self.client(addr, Lane::FormerPeers).ok()?;
+        with_timeout(HELLO_TIMEOUT, client.hello(pb::HelloRequest::default())).await.ok()
+    }
+
     async fn hello_on(&self, lane: Lane, addr: &str) -> Result<pb::HelloResponse, Status> {
         let identity = self.identity_store.identity();
         let request = pb::HelloRequest {
@@ -55,6 +61,7 @@ impl PeerLinks {
             incarnation: uuid_bytes(Some(identity.incarnation)),
             cluster: uuid_bytes(identity.cluster),
             restore_epoch: identity.restore_epoch,
+            founder: uuid_bytes(identity.founder),
             peer_addr: self.addresses.advertised(),
             applied_index: self.detector.applied().map(|applied| applied.index),
         };
@@ -65,7 +72,7 @@ impl PeerLinks {
             }
         })?;
         self.identity_store
-            .check_epoch(read_uuid(&hello.cluster), hello.restore_epoch)
+            .check_epoch(read_uuid(&hello.cluster), hello.restore_epoch, read_uuid(&hello.founder))
             .map_err(|rejection| rejection_status(&rejection))?;
         Ok(hello)
     }
