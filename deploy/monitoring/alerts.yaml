@@ -320,7 +320,7 @@ groups:
           summary: "The history of {{ $labels.cluster }} is full and covers less than `store.history_warn_hours`."
           description: "Older changes cannot be undone. Check the audit log for unexpected writes, or raise `store.history_mib`."
 
-      # A gateway or an agent also exports when its client certificate is overdue. A short-lived one never is.
+      # Each service also exports when a certificate is overdue. A short-lived client certificate never is.
       - alert: BerthCertificateExpires
         expr: |
           berth_certificate_expiry_seconds < 30 * 86400 >= 3 * 86400

@@ -225,7 +225,7 @@ fn site_with_namespace() -> DiscoveryBed {
     instance["resource"]["properties"]["deviceRegistryNamespaces"] = json!([{ "resourceId": "/ns" }]);
     let site = DiscoveryBed::start(&["a", "b", "c"].map(|name| hub_in(name, FIRST, "g")), &[instance]);
     site.apply("");
-    site.json("scope update 0ne1 --linked-hub a --linked-hub c");
+    site.json("scope update 0ne1 --linked-hub a --linked-hub c --accept LINKS_REMOVED");
     site
 }
 

@@ -2,8 +2,9 @@
 
 mod hub_fields;
 mod id_fields;
-mod overwrites;
+pub(crate) mod overwrites;
 mod random_edits;
+mod refusals;
 
 use berth_server::config::Settings;
 use serde_json::{Value, json};
@@ -65,7 +66,7 @@ fn edge_labels_keep_other_labels_and_survive_a_resume() {
         {"deviceId": "plain", "parentScopes": []},
     ]);
     import(&bed, &twins, &[]).assert_exit(2, &["--hub"]);
-    let output = import(&bed, &twins, &["--hub", "h1.example", "--output", "json"]);
+    let output = import(&bed, &twins, &["--hub", "h1.example", "--accept=DISPLACED", "--output", "json"]);
     output.assert_exit(0, &["from hub `h2.example` to `h1.example`", "`gate`"]);
     let summary: Value = serde_json::from_str(&output.out).unwrap();
     let id = summary["import_id"].as_str().unwrap();
@@ -135,7 +136,7 @@ fn only_an_export_job_enables_a_device_without_a_status() {
         import(&bed, &record, &["--hub", "h1.example"]).assert_exit(0, &[]);
         assert_eq!(fields(&bed, "fan", &["status"]), json!(["DISABLED"]), "{record}");
     }
-    import(&bed, &json!({"id": "fan", "eTag": "MQ=="}), &["--hub", "h1.example"])
+    import(&bed, &json!({"id": "fan", "eTag": "MQ=="}), &["--hub", "h1.example", "--accept=ENABLED"])
         .assert_exit(0, &["means enabled: `fan`"]);
     assert_eq!(fields(&bed, "fan", &["status"]), json!(["ASSIGNED"]));
 }
@@ -151,7 +152,7 @@ fn tag_that_no_record_has_removes_no_labels() {
     run(&["--label-tag=ring"]).assert_exit(0, &["tag `ring`"]);
     run(&["--label-tag=site", "--label-tag=zone"]).assert_exit(0, &["tag `site`"]);
     assert_eq!(fields(&bed, "fan", &["labels"]), json!([{"ring": "1", "zone": "a"}]));
-    run(&["--label-tag=zone"]).assert_exit(0, &[]);
+    run(&["--label-tag=zone", "--accept=LABELS_REMOVED"]).assert_exit(0, &[]);
     assert_eq!(fields(&bed, "fan", &["labels"]), json!([{"zone": "a"}]));
 }
 

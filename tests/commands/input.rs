@@ -99,7 +99,9 @@ fn no_selector_accepts_an_empty_value() {
 #[test]
 fn iot_central_lists_keep_disabled_devices_and_report_further_pages() {
     let bed = CommandBed::with_topology();
-    let import = |text: &str| bed.json(&["import", &bed.file("list", text), "--hub", "h1.example"]);
+    let import = |text: &str| {
+        bed.json(&["import", &bed.file("list", text), "--hub", "h1.example", "--accept=ENABLED"])
+    };
     let status = |id| bed.json(&["device", "get", id])["status"].clone();
     let page = |enabled: bool, link: Value| json!({"value": [{"id": "k1", "etag": "a", "enabled": enabled}], "nextLink": link});
     let first = page(false, json!(CANARY)).to_string();
@@ -181,4 +183,10 @@ fn unfinished_completion_is_called_completing() {
         out.contains("completing; phase COMPLETING") || out.contains("completed; phase COMPLETED"),
         "{out}"
     );
+}
+
+#[test]
+fn actor_that_would_be_cut_is_refused() {
+    let actor = "a".repeat(129);
+    CommandBed::new().berth(&["stamp", "create", "s", "--actor", &actor]).assert_exit(2, &["128 bytes"]);
 }

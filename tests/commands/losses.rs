@@ -1,4 +1,4 @@
-//! A command names what it drops, and is quiet if it drops nothing.
+//! A command refuses to drop a stored value without consent, and is quiet if it drops nothing.
 
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt;
@@ -33,15 +33,24 @@ fn assert_names_loss(bed: &CommandBed, line: &str, loss: &str) {
     assert_quiet(bed, line);
 }
 
+fn assert_needs_consent(bed: &CommandBed, line: &str, loss: &str, kind: &str) {
+    for flag in ["--dry-run", "--json"] {
+        run(bed, &format!("{line} {flag}"))
+            .assert_exit(1, &[&format!("would lose {loss},"), &format!("--accept {kind}")]);
+    }
+    assert_quiet(bed, &format!("{line} --accept {kind}"));
+    assert_quiet(bed, line);
+}
+
 fn labels(bed: &CommandBed, get: [&str; 3]) -> Value {
     bed.json(&get)["labels"].clone()
 }
 
 #[test]
-fn replaced_labels_are_named() {
+fn dropping_a_label_needs_consent() {
     let bed = start();
     for (set, get) in SETTERS {
-        assert_names_loss(&bed, &format!("{set} --label a=9"), "1 label: `b=2`");
+        assert_needs_consent(&bed, &format!("{set} --label a=9"), "1 label: `b=2`", "LABELS_REMOVED");
         assert_eq!(labels(&bed, get), json!({ "a": "9" }));
     }
 }
@@ -58,10 +67,15 @@ fn keep_labels_adds_labels_only_if_all_fit() {
 }
 
 #[test]
-fn replaced_links_are_named() {
+fn dropping_a_link_needs_consent() {
     let bed = start();
     bed.json(&["scope", "create", "0ne1", "--linked-hub", "h1.example", "--linked-hub", "h2.example"]);
-    assert_names_loss(&bed, "scope update 0ne1 --linked-hub H2.example", "1 linked hub: `h1.example`");
+    assert_needs_consent(
+        &bed,
+        "scope update 0ne1 --linked-hub H2.example",
+        "1 linked hub: `h1.example`",
+        "LINKS_REMOVED",
+    );
 }
 
 #[test]
@@ -103,21 +117,33 @@ fn filter_with_two_values_of_a_label_is_refused() {
 fn setter_with_two_values_of_a_label_warns_and_uses_the_last() {
     let bed = start();
     for (set, get) in SETTERS {
-        run(&bed, &format!("{set} --label a=3 --label a=4")).assert_exit(0, &["`a` appears twice"]);
-        assert_eq!(labels(&bed, get), json!({ "a": "4" }));
+        run(&bed, &format!("{set} --label a=3 --label a=4 --label b=2"))
+            .assert_exit(0, &["`a` appears twice"]);
+        assert_eq!(labels(&bed, get), json!({ "a": "4", "b": "2" }));
     }
 }
 
 #[test]
-fn renewal_names_dropped_hosts_and_changed_lifetimes() {
+fn renewal_drops_no_host_without_consent() {
     let bed = CommandBed::new();
     let dir = bed.node.dir().join("certs").display().to_string();
-    assert_quiet(&bed, &format!("certs create {dir} --client app --days 1 --host a.example,::1"));
-    assert_quiet(&bed, &format!("certs renew {dir} --days 1 --host A.example,0::1,b.example"));
-    run(&bed, &format!("certs renew {dir} --host b.example --json"))
-        .assert_exit(0, &["lost 2 hosts: `a.example`, `::1`", "`app` changed from 1 day to 365 days"]);
-    assert_quiet(&bed, &format!("certs rotate {dir} --days 2"));
-    run(&bed, &format!("certs rotate {dir} --days 2")).assert_exit(0, &["from 365 days to 2 days"]);
+    assert_quiet(&bed, &format!("certs create {dir} --host a.example,::1"));
+    assert_quiet(&bed, &format!("certs renew {dir} --host A.example,0::1,b.example"));
+    let renew = format!("certs renew {dir} --host b.example");
+    run(&bed, &renew).assert_exit(1, &["would lose 2 hosts: `a.example`, `::1`"]);
+    assert_quiet(&bed, &format!("{renew} --accept HOSTS_REMOVED"));
+}
+
+#[test]
+fn certificates_keep_their_lifetimes() {
+    let bed = CommandBed::new();
+    let dir = bed.node.dir().join("certs").display().to_string();
+    assert_quiet(&bed, &format!("certs create {dir} --client app --days 7"));
+    for verb in ["renew", "rotate", "rotate", "rotate"] {
+        assert_quiet(&bed, &format!("certs {verb} {dir}"));
+    }
+    run(&bed, &format!("certs renew {dir} --days 2"))
+        .assert_exit(0, &["`app` changed from 7 days to 2 days"]);
 }
 
 #[test]
@@ -132,11 +158,24 @@ fn export_keeps_the_mode_of_its_file() {
 }
 
 #[test]
-fn benchmark_warns_only_beside_other_hubs() {
-    for (bed, warns) in [(CommandBed::new(), false), (start(), true)] {
-        let output = run(&bed, "bench import --devices 10");
-        assert_eq!((output.code, output.err.contains("has other hubs")), (0, warns), "{}", output.err);
+fn benchmark_refuses_a_cluster_with_other_hubs() {
+    run(&CommandBed::new(), "bench import --devices 10").assert_exit(0, &[]);
+    run(&start(), "bench import --devices 10").assert_exit(1, &["has other hubs", "--accept OTHER_HUBS"]);
+}
+
+#[test]
+fn lookup_fails_until_the_cluster_has_had_a_hub() {
+    let bed = CommandBed::new();
+    run(&bed, "lookup d").assert_exit(4, &["never had a hub"]);
+    for line in ["stamp create s", "hub create h.example --stamp s", "hub delete h.example"] {
+        run(&bed, line).assert_exit(0, &[]);
     }
+    run(&bed, "lookup d").assert_exit(3, &[]);
+}
+
+#[test]
+fn minutes_are_no_age_of_retired_devices() {
+    run(&start(), "device remove --retired-for 6m --yes").assert_exit(2, &["6m"]);
 }
 
 #[test]

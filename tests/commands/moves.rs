@@ -240,7 +240,10 @@ fn rollback_skips_members_changed_elsewhere() {
     bed.assert_fails(1, &["migrate", "cancel", "1"], &["is SETTLING", "roll it back instead"]);
     let rows =
         bed.file("rows.csv", "device_id,hub\nd1,h1.example\nd2,h3.example\nd5,h2.example\nnew,h1.example\n");
-    assert_eq!(bed.json(&["import", &rows, "--dry-run"])["left_migrations"], json!({ "migrations/1": 2 }));
+    assert_eq!(
+        bed.json(&["import", &rows, "--dry-run", "--accept=HUB_REPLACED"])["left_migrations"],
+        json!({ "migrations/1": 2 })
+    );
     let preview = bed.berth(&["device", "remove", "d1", "d2", "--dry-run"]).out;
     assert!(preview.contains("2 devices would leave migrations/1"), "{preview}");
     assert_eq!(bed.json(&["device", "assign", "d3", "--hub", "h2.example"])["left_migration"], Value::Null);

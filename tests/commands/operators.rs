@@ -90,7 +90,8 @@ fn move_and_assign_choose_a_hub_of_a_stamp() {
 
     value(&bed, "scope create 0ne1 --linked-hub h3.example");
     value(&bed, "device assign d1 --scope 0ne1");
-    value(&bed, "device move d1 --to prod-1");
+    run(&bed, "device move d1 --to prod-1").assert_exit(1, &["berth migrate create", "--mapping-only"]);
+    value(&bed, "device move d1 --to prod-1 --mapping-only");
     assert_eq!(value(&bed, "lookup d1")["hub"], "h3.example", "only this hub is linked");
 
     value(&bed, "hub cordon h2.example");
@@ -193,7 +194,7 @@ fn bench_clean_removes_only_benchmark_data() {
     let bed = bed_with_devices(1);
     let topology = || (value(&bed, "hub list"), value(&bed, "stamp list"));
     let before = topology();
-    run(&bed, "bench import --devices 50").assert_exit(0, &["berth bench clean"]);
+    run(&bed, "bench import --devices 50 --accept OTHER_HUBS").assert_exit(0, &["berth bench clean"]);
     value(&bed, "device assign bench-press --hub bench-1.azure-devices.net");
     value(&bed, "device assign bench-0000000001 --hub h1.example");
     assert_eq!(value(&bed, "bench clean --dry-run")["devices"], 50);

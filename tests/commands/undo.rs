@@ -8,6 +8,7 @@ use berth_server::config::{Settings, StoreSettings};
 use serde_json::{Value, json};
 
 use super::{CommandBed, CommandOutput, OutputBuffer};
+use crate::files::overwrites::ACCEPT_ALL;
 use crate::moves::bed_with_devices;
 
 /// Runs a command line, which a shell splits into words.
@@ -43,7 +44,7 @@ fn causes(result: &Value) -> BTreeMap<&str, &str> {
 /// Imports CSV rows as `anna`, and returns the command that undoes them.
 fn import(bed: &CommandBed, rows: &str) -> String {
     let file = bed.file("wrong.csv", &format!("device_id,hub,status,labels\n{rows}"));
-    undo_command(&bed.json(&["import", &file, "--actor", "anna"])).to_owned()
+    undo_command(&bed.json(&["import", &file, "--actor", "anna", ACCEPT_ALL])).to_owned()
 }
 
 #[test]
@@ -54,8 +55,8 @@ fn printed_command_undoes_an_import_except_later_changes() {
     let rows =
         "d0,h2.example,assigned,a=b\nd1,h1.example,disabled,\nd2,h2.example,assigned,\nnew,h2.example,,\n";
     let file = bed.file("wrong.csv", &format!("device_id,hub,status,labels\n{rows}"));
-    assert_eq!(bed.json(&["import", &file, "--dry-run"])["undo_command"], Value::Null);
-    let imported = bed.berth(&["import", &file, "--actor", "Anna O'Neil"]).out;
+    assert_eq!(bed.json(&["import", &file, "--dry-run", ACCEPT_ALL])["undo_command"], Value::Null);
+    let imported = bed.berth(&["import", &file, "--actor", "Anna O'Neil", ACCEPT_ALL]).out;
     let command = imported.lines().last().unwrap().strip_prefix("To undo this import: ").unwrap();
     assert_eq!(bed.json(&["import", &file])["undo_command"], Value::Null, "nothing changed");
     run_json(&bed, 0, "berth device assign d2 --label checked=yes --actor bob");
@@ -121,7 +122,7 @@ fn registration_ids_are_recorded_and_restored() {
     bed.json(&["scope", "create", "0ne1"]);
     let register = |rows: &str| {
         let file = bed.file("ids.csv", &format!("device_id,registration_id\n{rows}"));
-        bed.berth(&["import", &file, "--hub", "h1.example", "--scope", "0ne1"])
+        bed.berth(&["import", &file, "--hub", "h1.example", "--scope", "0ne1", ACCEPT_ALL])
     };
     let undo = |import: &CommandOutput, code| {
         let (_, command) = import.out.trim().split_once("To undo this import: ").unwrap();

@@ -28,7 +28,9 @@ const VERSION_ERRORS: [&str; 4] = [
     "NoRegisteredProviderFound",
     "UnsupportedApiVersion",
 ];
-const HUB_API_VERSION: &str = "2023-06-30";
+const HUB_API_VERSION: &str = "2026-11-01";
+/// For clouds that lack [`HUB_API_VERSION`]. It shows no Fabric endpoints.
+const OLDER_HUB_API_VERSION: &str = "2023-06-30";
 const PAGES_MAX: usize = 1_000;
 const ITEMS_MAX: usize = 10_000;
 
@@ -114,22 +116,18 @@ impl Service {
     pub async fn dps_instances(&self, subscription: &str) -> Result<ResourcePage<DpsResource>, AzureError> {
         let segments =
             ["subscriptions", subscription, "providers", "Microsoft.Devices", "provisioningServices"];
-        let page = self.list(path(&segments, DPS_API_VERSION)).await;
-        let code = page.as_ref().err().and_then(|error| error.details()?.name.as_deref());
-        if code.is_some_and(|code| VERSION_ERRORS.contains(&code)) {
-            return self.list(path(&segments, OLDER_DPS_API_VERSION)).await;
-        }
-        page
+        self.get_newest("list resources", &segments, [DPS_API_VERSION, OLDER_DPS_API_VERSION]).await
     }
 
     pub async fn hubs(&self, subscription: &str) -> Result<ResourcePage<HubResource>, AzureError> {
         let segments = ["subscriptions", subscription, "providers", "Microsoft.Devices", "IotHubs"];
-        self.list(path(&segments, HUB_API_VERSION)).await
+        self.get_newest("list resources", &segments, [HUB_API_VERSION, OLDER_HUB_API_VERSION]).await
     }
 
     /// Reads the hub with this [`HubResource::id`].
     pub async fn hub(&self, id: &str) -> Result<HubResource, AzureError> {
-        self.get("get hub resource", hub_path(id, &[])).await
+        let segments = Vec::from_iter(id.split('/').skip(1));
+        self.get_newest("get hub resource", &segments, [HUB_API_VERSION, OLDER_HUB_API_VERSION]).await
     }
 
     /// Lists the consumer groups of a hub's built-in endpoint.
@@ -172,6 +170,20 @@ impl Service {
         self.get("list resources", path).await
     }
 
+    async fn get_newest<T: DeserializeOwned>(
+        &self,
+        operation: &'static str,
+        segments: &[&str],
+        [newest, older]: [&str; 2],
+    ) -> Result<T, AzureError> {
+        let result = self.get(operation, path(segments, newest)).await;
+        let code = result.as_ref().err().and_then(|error| error.details()?.name.as_deref());
+        if code.is_some_and(|code| VERSION_ERRORS.contains(&code)) {
+            return self.get(operation, path(segments, older)).await;
+        }
+        result
+    }
+
     async fn get<T: DeserializeOwned>(&self, operation: &'static str, path: String) -> Result<T, AzureError> {
         let request = Request::get(operation, ResourceKind::Other, path).response_bytes_max(BODY_BYTES_MAX);
         let reply = self.0.send(request).await?;
@@ -183,7 +195,7 @@ impl Service {
 }
 
 fn hub_path(id: &str, rest: &[&str]) -> String {
-    path(&Vec::from_iter(id.split('/').skip(1).chain(rest.iter().copied())), HUB_API_VERSION)
+    path(&Vec::from_iter(id.split('/').skip(1).chain(rest.iter().copied())), OLDER_HUB_API_VERSION)
 }
 
 /// Azure omits an unset field in some responses, and sends `null` in others.

@@ -14,6 +14,7 @@ use std::path::{Path, PathBuf};
 use berth_auth::tls::{CA_FILE, DEFAULT_NODE_NAME};
 use berth_commands::failure::Failure;
 use berth_commands::options::GlobalArgs;
+use berth_commands::replaced::SetKind;
 use berth_commands::screen::Screen;
 use berth_io::shell;
 use clap::{Args, Subcommand};
@@ -23,6 +24,12 @@ use serde_json::json;
 use self::authority::{AUTHORITY_FOLDER, Authority, RotationStep};
 use self::issue::{NODE_FOLDER, Subject};
 use crate::backup::{print, refused};
+
+const HOSTS: SetKind = SetKind {
+    noun: "host",
+    loss: "HOSTS_REMOVED",
+    advice: "--host replaces all hosts, so repeat it for each one",
+};
 
 /// Flags of `berth certs`.
 #[derive(Debug, Args)]
@@ -51,6 +58,9 @@ enum CertsCommand {
         /// Replace the additional host names of the node certificate; can be repeated
         #[arg(long = "host", value_name = "HOST", value_delimiter = ',', value_parser = parse_host)]
         hosts: Vec<String>,
+        /// Let --host drop host names: HOSTS_REMOVED
+        #[arg(long, value_name = "KIND", value_parser = |text: &str| HOSTS.parse_loss(text))]
+        accept: Option<String>,
     },
     /// Run the next of three steps that replace the authority and all keys
     #[command(after_help = "\
@@ -71,9 +81,9 @@ After each step, copy the folders to all nodes and clients, and wait until the n
 struct IssueArgs {
     /// Certificate directory
     dir: PathBuf,
-    /// Lifetime of node and client certificates
-    #[arg(long, default_value_t = 365, value_parser = clap::value_parser!(u16).range(1..=3_650))]
-    days: u16,
+    /// Lifetime of node and client certificates; by default a new one gets 365, and any other keeps its own
+    #[arg(long, value_parser = clap::value_parser!(u16).range(1..=3_650))]
+    days: Option<u16>,
 }
 
 fn parse_client(name: &str) -> Result<String, String> {
@@ -88,6 +98,10 @@ fn parse_client(name: &str) -> Result<String, String> {
 
 fn parse_host(host: &str) -> Result<String, String> {
     match ServerName::try_from(host.strip_prefix("*.").unwrap_or(host)) {
+        // A certificate has one form of each IPv6 address.
+        Ok(ServerName::IpAddress(address)) if !host.starts_with('*') => {
+            Ok(std::net::IpAddr::from(address).to_string())
+        }
         Ok(_) => Ok(host.trim_end_matches('.').to_ascii_lowercase()),
         Err(_) => Err("expected a DNS name or an IP address, without a port".to_owned()),
     }
@@ -100,7 +114,7 @@ pub(crate) async fn run(common: &GlobalArgs, args: CertsArgs, screen: &mut Scree
             let name = parse_host(name).map_err(|e| Failure::usage(format!("--tls-name `{name}`: {e}")))?;
             create(&issue, Subject::node(name, hosts), clients, screen)
         }
-        CertsCommand::Renew { issue, hosts } => renew(&issue, hosts, screen),
+        CertsCommand::Renew { issue, hosts, accept } => renew(&issue, hosts, accept.is_some(), screen),
         CertsCommand::Rotate(issue) => rotate(&issue, screen),
         CertsCommand::Show { target } => show::run(&target, common.timeout, screen).await,
     }
@@ -171,21 +185,22 @@ fn check_client_names(clients: &[String], node: &Subject) -> Result<(), Failure>
     }
 }
 
-fn renew(args: &IssueArgs, hosts: Vec<String>, screen: &mut Screen) -> Result<u8, Failure> {
+fn renew(args: &IssueArgs, hosts: Vec<String>, may_drop: bool, screen: &mut Screen) -> Result<u8, Failure> {
     let _lock = files::lock(&args.dir)?;
     let authority = Authority::open(&args.dir)?;
     let mut subjects = authority.subjects(screen)?;
     let node = find_node(&args.dir, &mut subjects)?;
     if !hosts.is_empty() {
+        let before = node.hosts.clone();
         node.hosts.truncate(1);
         node.hosts.extend(hosts);
+        HOSTS.check("the node's certificate", [&before, &node.hosts], may_drop)?;
     }
-    let before = changes::read(&args.dir, &subjects)?;
     let expires_at = show::format_date(authority.renew(&subjects, args.days)?);
-    changes::warn(&before, &changes::read(&args.dir, &subjects)?, screen);
+    changes::warn(&args.dir, &subjects, screen)?;
     let folders = folders(&args.dir, &subjects);
     let lines = [
-        format!("Renewed {} until {expires_at}.", folders.join(", ")),
+        format!("Renewed {} until at least {expires_at}.", folders.join(", ")),
         "Copy each tls.crt to its nodes or client. The nodes need no restart.".to_owned(),
     ];
     print(screen, &lines, &json!({ "folders": folders, "expires_at": expires_at }))
@@ -200,7 +215,6 @@ fn rotate(args: &IssueArgs, screen: &mut Screen) -> Result<u8, Failure> {
         "When every node has loaded its files, run `berth certs rotate {}` again.",
         shell::operand(&args.dir.to_string_lossy())
     );
-    let before = changes::read(&args.dir, &subjects)?;
     let (step, result, next) = match authority.rotate(&subjects, args.days)? {
         RotationStep::TrustNew => (1, "added a new authority", repeat.as_str()),
         RotationStep::Reissue => (2, "issued new keys and certificates", repeat.as_str()),
@@ -208,7 +222,7 @@ fn rotate(args: &IssueArgs, screen: &mut Screen) -> Result<u8, Failure> {
             (3, "removed the old authority", "The old certificates then stop working.")
         }
     };
-    changes::warn(&before, &changes::read(&args.dir, &subjects)?, screen);
+    changes::warn(&args.dir, &subjects, screen)?;
     let folders = folders(&args.dir, &subjects);
     let lines = [
         format!("Step {step} of 3: {result} in {}.", folders.join(", ")),

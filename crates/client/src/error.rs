@@ -104,7 +104,7 @@ impl Error {
                 | ApiError::Overloaded { .. }
                 | ApiError::DeadlineExceeded { .. }
                 | ApiError::Internal { .. }
-                | ApiError::Simple { reason: ErrorReason::IssuerUnavailable, .. }
+                | ApiError::Simple { reason: ErrorReason::IssuerUnavailable | ErrorReason::NoHubs, .. }
                 | ApiError::DataLoss { .. } => true,
                 ApiError::Foreign { code, .. } => matches!(
                     code,

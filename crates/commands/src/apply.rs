@@ -74,15 +74,14 @@ pub async fn run(common: &GlobalArgs, args: ApplyArgs, screen: &mut Screen) -> R
         Err(failure) if failure.code == EXIT_UNAVAILABLE => return Err(failure),
         read => read,
     };
-    let (response, writes) = if parts::fits_one_request(&desired) {
-        let request = v1::ApplyRequest { desired: Some(desired.0), ..request };
-        (client.apply_with_routing(request, desired.1).await?, 1)
-    } else {
-        Box::pin(parts::apply(&client, request, &desired)).await?
-    };
+    if reversals::is_possible(&desired.0) {
+        let dry_run = v1::ApplyRequest { validate_only: true, request_id: String::new(), ..request.clone() };
+        reversals::refuse(&client, &send(&client, dry_run, &desired).await?.0.changes).await?;
+    }
+    let (response, writes) = send(&client, request, &desired).await?;
     present::print_warnings(&response.warnings, screen);
     dropped::warn(replacements, args.dry_run, screen);
-    reversals::warn(&client, &response.changes, screen).await;
+    reversals::warn_of_states(&response.changes, screen);
     if screen.format != Format::Table {
         screen.print_object(&json!({
             "dry_run": args.dry_run,
@@ -107,6 +106,22 @@ pub async fn run(common: &GlobalArgs, args: ApplyArgs, screen: &mut Screen) -> R
         (_, false) => format!("{count} {noun} changed at revision {revision}."),
     })?;
     Ok(EXIT_DONE)
+}
+
+/// Returns the response, and the number of writes.
+async fn send(
+    client: &Client,
+    request: v1::ApplyRequest,
+    desired: &Desired,
+) -> Result<(v1::ApplyResponse, usize), Failure> {
+    if !parts::fits_one_request(desired) {
+        return Box::pin(parts::apply(client, request, desired)).await;
+    }
+    let (topology, routing) = desired.clone();
+    Ok((
+        client.apply_with_routing(v1::ApplyRequest { desired: Some(topology), ..request }, routing).await?,
+        1,
+    ))
 }
 
 /// Adds the conditional fields that apply to this cluster.

@@ -60,7 +60,7 @@ struct AddArgs {
 
 #[derive(Debug, Args)]
 struct NodeArgs {
-    /// Node ID or name
+    /// Node ID or name; write id:2 or name:2 if a number is both
     node: String,
     /// Reason to record with the change
     #[arg(long, default_value = "", hide_default_value = true)]
@@ -107,25 +107,26 @@ pub async fn run(common: &GlobalArgs, args: ClusterArgs, screen: &mut Screen) ->
             let line = if nodes.iter().any(|node| node.id == id && node.voter) {
                 format!("node {id} at {address} is a voter")
             } else {
+                let prefix = if nodes.iter().any(|node| node.name == id.to_string()) { "id:" } else { "" };
                 format!(
-                    "node {id} at {address} is a learner; run `berth cluster promote {id}` to make it a voter"
+                    "node {id} at {address} is a learner; run `berth cluster promote {prefix}{id}` to make it a voter"
                 )
             };
             (line, json!({ "node_id": id, "peer_address": address }))
         }
         ClusterCommand::Promote(args) => {
-            let node_id = node_id(&client, &args.node).await?;
+            let (node_id, node) = find_node(&client, &args.node).await?;
             client.promote(v1::PromoteRequest { reason: args.reason, node_id }).await?;
-            (format!("node {node_id} is now a voter"), json!({ "node_id": node_id }))
+            (format!("{node} is now a voter"), json!({ "node_id": node_id }))
         }
         ClusterCommand::Remove(args) => {
-            let node_id = node_id(&client, &args.node).await?;
+            let (node_id, node) = find_node(&client, &args.node).await?;
             client.remove_node(v1::RemoveNodeRequest { reason: args.reason, node_id }).await?;
-            (format!("node {node_id} was removed"), json!({ "node_id": node_id }))
+            (format!("{node} was removed"), json!({ "node_id": node_id }))
         }
         ClusterCommand::Transfer(args) => {
             let node_id = match &args.node {
-                Some(node) => node_id(&client, node).await?,
+                Some(node) => find_node(&client, node).await?.0,
                 None => 0,
             };
             let response =
@@ -146,17 +147,27 @@ fn add_failure(error: Error) -> Failure {
     if is_unreachable { Failure { code: EXIT_UNAVAILABLE, ..failure } } else { failure }
 }
 
-/// Resolves a node ID or name to the ID.
-async fn node_id(client: &Client, node: &str) -> Result<u64, Failure> {
-    if let Ok(id) = node.parse() {
-        return Ok(id);
+/// Resolves a node's ID or name. Returns the ID, and a description with both.
+async fn find_node(client: &Client, text: &str) -> Result<(u64, String), Failure> {
+    find_among(&client.status(v1::StatusRequest {}).await?.nodes, text)
+}
+
+fn find_among(nodes: &[v1::Node], text: &str) -> Result<(u64, String), Failure> {
+    let id = text.strip_prefix("id:").unwrap_or(text).parse::<u64>().ok();
+    let name = text.strip_prefix("name:").unwrap_or(text);
+    let describe = |node: &v1::Node| (node.id, format!("node {} ({})", node.id, node.name));
+    match (nodes.iter().find(|node| Some(node.id) == id), nodes.iter().find(|node| node.name == name)) {
+        (Some(numbered), Some(named)) if numbered.id != named.id => Err(Failure::refused(format!(
+            "`{text}` is the ID of the node named `{}`, and the name of the node with ID {}; write id:{text} or name:{text}",
+            numbered.name, named.id
+        ))),
+        (Some(node), _) | (_, Some(node)) => Ok(describe(node)),
+        // The node that has answered may not know the newest member.
+        (None, None) => id.map(|id| (id, format!("node {id}"))).ok_or_else(|| Failure {
+            code: crate::failure::EXIT_NOT_FOUND,
+            message: format!("no node is named `{name}`; `berth cluster status` lists the nodes"),
+        }),
     }
-    let status = client.status(v1::StatusRequest {}).await?;
-    let found = status.nodes.iter().find(|known| known.name == node);
-    found.map(|node| node.id).ok_or_else(|| Failure {
-        code: crate::failure::EXIT_NOT_FOUND,
-        message: format!("no node is named `{node}`; `berth cluster status` lists the nodes"),
-    })
 }
 
 type NodeDigest = (v1::Node, Result<v1::DigestResponse, Error>);
@@ -274,4 +285,17 @@ async fn digest(client: &Client, args: DigestArgs, screen: &mut Screen) -> Resul
         );
     }
     Ok(code)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn number_that_names_two_nodes_needs_a_prefix() {
+        let nodes = [1, 2, 3].map(|id| v1::Node { id, name: (id - 1).to_string(), ..Default::default() });
+        let found =
+            ["2", "id:2", "name:2", "0", "3"].map(|text| find_among(&nodes, text).ok().map(|(id, _)| id));
+        assert_eq!(found, [None, Some(2), Some(3), Some(1), Some(3)]);
+    }
 }

@@ -18,6 +18,7 @@ use crate::listing::Listing;
 use crate::options::{GlobalArgs, ReadArgs};
 use crate::parse;
 use crate::present;
+use crate::replaced::LABELS;
 use crate::screen::{Format, Screen};
 use crate::table::{Column, cell};
 
@@ -69,7 +70,7 @@ struct MoveArgs {
     /// Fail unless the mapping is at this epoch
     #[arg(long, value_name = "EPOCH")]
     if_epoch: Option<u64>,
-    /// Skip the warning that DPS does not follow a change of hub
+    /// Allow a change of hub for a device that has a scope, although DPS does not follow it
     #[arg(long)]
     mapping_only: bool,
     #[command(flatten)]
@@ -101,6 +102,9 @@ struct AssignArgs {
     /// Add each --label to the existing labels instead of replacing them
     #[arg(long, requires = "labels", conflicts_with = "no_labels")]
     keep_labels: bool,
+    /// Let --label drop stored labels: LABELS_REMOVED
+    #[arg(long, value_name = "KIND", value_parser = |text: &str| LABELS.parse_loss(text))]
+    accept: Option<String>,
     /// Remove all labels
     #[arg(long, conflicts_with = "labels")]
     no_labels: bool,
@@ -110,7 +114,7 @@ struct AssignArgs {
     /// Registration ID to set
     #[arg(long)]
     registration_id: Option<String>,
-    /// Allow --status disabled for a device in DPS, and skip the warning that DPS does not follow a change of hub
+    /// Allow a change of hub or --status disabled for a device in DPS, although Azure does not follow it
     #[arg(long)]
     mapping_only: bool,
     #[command(flatten)]
@@ -245,14 +249,26 @@ async fn assign(common: &GlobalArgs, args: AssignArgs, screen: &mut Screen) -> R
         precondition: condition.map(|condition| v1::Precondition { condition: Some(condition) }),
     };
     let client = common.client()?;
-    if args.status == Some(v1::MappingStatus::Disabled) && !args.mapping_only {
-        revoke::refuse_in_dps(&client, &assignment).await?;
+    let disables = args.status == Some(v1::MappingStatus::Disabled);
+    let may_overrule_azure = !args.mapping_only && (disables || !assignment.hub.is_empty());
+    // A repeated `--if-absent` finds the device of its first attempt, and overwrites nothing.
+    let needs_current = !args.if_absent && (may_overrule_azure || !args.labels.is_empty());
+    let current =
+        if needs_current { read_if_known(&client, &args.id).await? } else { v1::Mapping::default() };
+    if may_overrule_azure && disables {
+        revoke::refuse_in_dps(&client, &assignment, &current).await?;
     }
     target::resolve(&client, &mut assignment, screen).await?;
-    let labels =
-        LabelChange::read(&client, &args.id, args.labels.into_iter().collect(), args.keep_labels).await;
-    if let Some(labels) = &labels {
-        assignment.labels = Some(labels.label_set()?);
+    if may_overrule_azure {
+        target::refuse_in_scope(&client, &assignment, &current).await?;
+    }
+    let labels = LabelChange {
+        id: &args.id,
+        given: args.labels.into_iter().collect(),
+        keeps_stored: args.keep_labels,
+    };
+    if !labels.given.is_empty() {
+        assignment.labels = Some(labels.label_set(&current.labels, args.accept.is_some())?);
     }
     let request = v1::AssignRequest {
         request_id: args.write.request_id,
@@ -270,10 +286,10 @@ async fn assign(common: &GlobalArgs, args: AssignArgs, screen: &mut Screen) -> R
             args.id
         ));
     }
-    if let Some(labels) = &labels
-        && !response.header.as_ref().is_some_and(|header| labels.is_repeat(header.revision))
+    // A repeated request ID returns an earlier write, and changes nothing.
+    if needs_current && !args.write.dry_run && present::revision(response.header.as_ref()) >= current.revision
     {
-        labels.warn(&client, args.write.dry_run, screen).await;
+        labels.warn_if_skipped(&client, screen).await;
     }
     if args.status == Some(v1::MappingStatus::Unassigned) && !response.created && !response.moved {
         retired::warn_if_still_retired(&client, &args.id, screen).await;
@@ -282,14 +298,6 @@ async fn assign(common: &GlobalArgs, args: AssignArgs, screen: &mut Screen) -> R
     present::print_departure(&args.id, &response.left_migration, args.write.dry_run, screen);
     let document = Assigned::new(&args.id, args.write.dry_run, &response);
     present::print_azure_warning(document.azure_warning, screen);
-    if let Some(change) = document.mapping_only.as_ref().filter(|_| !args.mapping_only) {
-        screen.print_diagnostic(&format!(
-            "warning: {}. This command makes it move at its next registration:",
-            change.warning
-        ));
-        let stderr = screen.stderr();
-        stderr.data(&format!("  {}", stderr.command(&change.command)));
-    }
     let outcome = match (response.created, response.moved) {
         (true, _) => "created",
         (false, true) => "changed",
@@ -338,6 +346,14 @@ pub(crate) async fn read(client: &Client, id: &str) -> Result<v1::Mapping, Error
     response.mapping.ok_or_else(|| Error::Protocol { problem: "the mapping is missing".to_owned() })
 }
 
+/// Returns an empty mapping for a new device.
+async fn read_if_known(client: &Client, id: &str) -> Result<v1::Mapping, Error> {
+    match read(client, id).await {
+        Err(error) if error.is_not_found() => Ok(v1::Mapping::default()),
+        result => result,
+    }
+}
+
 async fn get(common: &GlobalArgs, args: GetArgs, screen: &mut Screen) -> Result<u8, Failure> {
     let device = if args.registration_id {
         v1::get_request::Device::Registration(v1::RegistrationRef {
@@ -365,8 +381,9 @@ async fn get(common: &GlobalArgs, args: GetArgs, screen: &mut Screen) -> Result<
 async fn list(common: &GlobalArgs, args: ListArgs, screen: &mut Screen) -> Result<u8, Failure> {
     let stderr = screen.stderr();
     let mut needs_hint = args.limit.is_none() && !args.ids_only && screen.format == Format::Table;
-    let mut listing =
-        Listing::new(&COLUMNS, args.limit.unwrap_or(0), screen).first_column_only(args.ids_only);
+    let mut listing = Listing::new(&COLUMNS, args.limit.unwrap_or(0), screen)
+        .first_column_only(args.ids_only)
+        .of_snapshot();
     let mut pages = common.client()?.list(v1::ListRequest {
         page_size: if args.retired.is_set() { PAGE_SIZE } else { listing.page_size(PAGE_SIZE) },
         filter: Some(args.retired.narrow(args.filter.into_filter())),

@@ -50,6 +50,8 @@ pub(crate) struct DeviceList {
     suspects: Option<Suspects>,
     /// The line of the current entry, until [`DeviceList::entry`] has examined it.
     unexamined: Option<u64>,
+    /// The devices so far that a hub has listed.
+    hub_records: u64,
 }
 
 enum EntryReader {
@@ -81,7 +83,15 @@ impl DeviceList {
             Layout::JsonLines => EntryReader::JsonLines(Lines::new(input)),
             Layout::Document { is_wrapped } => EntryReader::Document(Document::new(input, is_wrapped)),
         };
-        Ok(Self { source, options, warnings, is_blank: sample.is_empty(), suspects, unexamined: None })
+        Ok(Self {
+            source,
+            options,
+            warnings,
+            is_blank: sample.is_empty(),
+            suspects,
+            unexamined: None,
+            hub_records: 0,
+        })
     }
 
     /// Returns true if the file holds only white space.
@@ -106,6 +116,9 @@ impl DeviceList {
         }?;
         if self.unexamined.is_none() {
             self.report_suspects(true);
+            if self.hub_records == 1_000 && matches!(self.source, EntryReader::Document(_)) {
+                self.warnings.once("the list has exactly 1,000 devices, where `az` stops by default; repeat it with --top -1");
+            }
         }
         Ok(self.unexamined)
     }
@@ -126,6 +139,7 @@ impl DeviceList {
         let encoding = self.options.encoding();
         device.lossy_encoding = (encoding != UTF_8 || !self.source.is_utf8()).then_some(encoding);
         device.check_used_fields(purpose)?;
+        self.hub_records += u64::from(line.is_some() && device.is_from_azure && device.origin == Origin::Hub);
         // Another command may apply to exactly the devices that a hub rejected.
         if device.is_job_error && purpose == Purpose::Import {
             if let Some(line) = line {

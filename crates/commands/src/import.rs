@@ -8,6 +8,8 @@ mod chunks;
 mod compare;
 mod labels;
 mod line;
+mod losses;
+mod refusals;
 mod source;
 mod state;
 mod summary;
@@ -36,6 +38,7 @@ use crate::undo::{OwnWrites, parse_revisions};
 
 use chunks::{BadLine, ChunkReader, LineTracker, ReadOutcome};
 use compare::Comparison;
+use labels::LabelSets;
 use source::ImportSource;
 use state::{BAD_LINES_LISTED_MAX, ImportState};
 pub use summary::ImportSummary;
@@ -59,7 +62,7 @@ JSON may come from `berth export` or `az`. Hub devices and ID lists need --hub. 
 and registrations need --scope. Keys in these files are never stored or printed.
 IoT Edge devices get the label iot-edge=true. Devices with a parent get iot-edge-child=true.
 Exported devices keep their origin and evidence, and can be created on closed or full hubs.
-The result includes a `berth undo` command. The exit code is 1 if any line was refused.")]
+The result includes a `berth undo` command. The exit code is 1 if any line was refused or rejected.")]
 pub struct ImportArgs {
     /// Input file; - reads stdin
     file: PathBuf,
@@ -85,6 +88,9 @@ pub struct ImportArgs {
     /// Action on an existing device
     #[arg(long, default_value = "update")]
     if_exists: IfExists,
+    /// Accept the losses that a refusal names, such as ENABLED
+    #[arg(long, value_name = "KIND,...", value_delimiter = ',', value_parser = refusals::parse_kind)]
+    accept: Vec<v1::ImportLossKind>,
     /// Validate without writing
     #[arg(long)]
     dry_run: bool,
@@ -138,6 +144,7 @@ impl ImportArgs {
             keep_labels: false,
             on_error: OnError::Stop,
             if_exists: IfExists::Update,
+            accept: Vec::new(),
             dry_run: false,
             reason: String::new(),
             import_id: None,
@@ -225,6 +232,9 @@ pub(crate) async fn run(common: &GlobalArgs, args: ImportArgs, screen: &mut Scre
             "the result lists the first {BAD_LINES_LISTED_MAX} of {bad} rejected lines"
         ));
     }
+    if let Some(refusal) = summary.refusal {
+        return Err(Failure::refused(refusal));
+    }
     Ok(if bad > 0 { EXIT_REFUSED } else { EXIT_DONE })
 }
 
@@ -265,13 +275,19 @@ async fn run_import(
     let signals = (on_signal == OnSignal::Drain).then(Signals::new).transpose()?;
     let stop = &watch::Sender::new(false);
     let start = start_message(args, &import_id, source.default_hub());
-    let position = source.position.clone();
+    let (position, default_hub) = (source.position.clone(), start.default_hub.clone());
     check_hub(&client, args.hub.as_deref()).await?;
     let capacity = read_capacity(&client).await?;
-    let skip_outdated = args.if_exists == IfExists::Unchanged;
+    let accept = args.accept.iter().map(|kind| i32::from(*kind)).collect();
+    let options = v1::ImportAndCompareRequest {
+        request: None,
+        skip_outdated: args.if_exists == IfExists::Unchanged,
+        refusals: Some(v1::ImportRefusals { accept, lists_labels: source.lists_labels }),
+    };
     source.set_hubs(&capacity.hubs);
     let comparison = &Mutex::new(Comparison::new(&start.default_hub, source.is_from_azure));
     let unscoped = &Mutex::new(UnscopedRows::new(&client, &start).await);
+    let label_sets = args.dry_run.then(|| LabelSets::new(warnings.clone()));
     let writes = writes.filter(|_| !args.dry_run);
     for revision in args.written.iter().cloned().flatten().take(WRITTEN_MAX).filter(|revision| *revision > 0)
     {
@@ -280,7 +296,7 @@ async fn run_import(
     let reader = ChunkReader::new(source, args, Arc::clone(&tracker));
     let (sender, parsed) = mpsc::channel(CHUNKS_AHEAD);
     let (completed, chunks) = mpsc::channel(1);
-    let forwarding = Box::pin(unless_stopped(stop, forward(parsed, completed, unscoped), ()));
+    let forwarding = Box::pin(unless_stopped(stop, forward(parsed, completed, unscoped, label_sets), ()));
     let (bad_line_sender, mut bad_lines) = mpsc::channel(BAD_LINES_AHEAD);
     let reading = tokio::task::spawn_blocking(move || {
         // The receiver is dropped only when the command ends.
@@ -299,12 +315,12 @@ async fn run_import(
             }
             acks.record();
             comparison.lock().acknowledge(ack, compared.as_ref());
-            state.lock().acknowledge(ack, &tracker, args.continues_on_error());
+            state.lock().acknowledge(ack, compared.as_ref(), &tracker, args.continues_on_error());
             ack_received.notify_one();
         }
     };
     let is_resumed = args.import_id.is_some();
-    let importing = Box::pin(client.import_and_compare(start, skip_outdated, is_resumed, chunks, on_ack));
+    let importing = Box::pin(client.import_and_compare(start, options, is_resumed, chunks, on_ack));
     let both = async {
         let (imported, ()) = tokio::join!(importing, forwarding);
         // The reader may be waiting for input.
@@ -339,6 +355,7 @@ async fn run_import(
     }
     effects.into_iter().for_each(|effect| warnings.always(effect));
     warnings.print(&screen.stderr());
+    state.lock().refusals.describe(&default_hub).iter().for_each(|refusal| screen.print_diagnostic(refusal));
     let next_chunk = state.lock().last_chunk.max(args.from_chunk.map_or(0, |next_chunk| next_chunk - 1)) + 1;
     let known = writes.filter(|_| next_chunk > 1 && !args.lacks_earlier_runs());
     let written = known.map(|writes| format!(" --written {}", writes.lock().list())).unwrap_or_default();
@@ -386,7 +403,8 @@ async fn run_import(
     // After a stop, these lines were read ahead or were in the same chunk as the bad line.
     let resume_skipped = tracker.resume_skipped();
     let not_devices: u64 = Skip::ALL.into_iter().map(|kind| tracker.skipped(kind)).sum();
-    let unwritten = lines.saturating_sub(written + state.bad_count + not_devices + resume_skipped);
+    let unwritten =
+        lines.saturating_sub(written + state.bad_count + state.refusals.count + not_devices + resume_skipped);
     Ok(ImportSummary {
         import_id,
         dry_run: args.dry_run,
@@ -397,6 +415,11 @@ async fn run_import(
         unchanged: totals.unchanged,
         skipped: totals.skipped,
         bad: state.bad_count,
+        refused: state.refusals.count,
+        refusals: state.refusals.describe(&default_hub),
+        accept: state.refusals.kinds(),
+        refusal: state.refusals.conclude(args),
+        refused_lines: state.refusals.lines,
         left_migrations: state.left_migrations,
         left_out: unwritten,
         passed_over: resume_skipped,
@@ -423,9 +446,13 @@ async fn forward(
     mut input: mpsc::Receiver<v1::ImportChunk>,
     output: mpsc::Sender<v1::ImportChunk>,
     unscoped: &Mutex<UnscopedRows>,
+    mut label_sets: Option<LabelSets>,
 ) {
     while let Some(chunk) = input.recv().await {
         unscoped.lock().count(&chunk);
+        if let Some(label_sets) = &mut label_sets {
+            label_sets.count(&chunk);
+        }
         if output.send(chunk).await.is_err() {
             break;
         }

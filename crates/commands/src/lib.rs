@@ -44,6 +44,7 @@ pub mod replaced;
 mod report;
 pub mod screen;
 pub mod signals;
+mod spool;
 mod suggestion;
 pub mod table;
 pub mod text;

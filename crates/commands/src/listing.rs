@@ -10,6 +10,8 @@ use crate::table::Column;
 /// Maximum number of buffered table rows. Column widths depend on all rows, so a longer list becomes several
 /// tables.
 const TABLE_ROWS_MAX: usize = 10_000;
+/// A shorter page fits into a pipe.
+const SMALL_PAGE_ROWS: usize = 50;
 
 pub(crate) struct Listing<'a, T> {
     columns: &'a [Column<T>],
@@ -19,18 +21,33 @@ pub(crate) struct Listing<'a, T> {
     rows: Vec<T>,
     has_output: bool,
     first_column_only: bool,
+    /// The output has yet to be detached from its reader.
+    must_run_ahead: bool,
 }
 
 impl<'a, T: Serialize> Listing<'a, T> {
     /// A `limit` of 0 means no limit.
     pub(crate) fn new(columns: &'a [Column<T>], limit: u64, screen: &'a mut Screen) -> Self {
         let remaining = if limit == 0 { u64::MAX } else { limit };
-        Self { columns, screen, remaining, rows: Vec::new(), has_output: false, first_column_only: false }
+        Self {
+            columns,
+            screen,
+            remaining,
+            rows: Vec::new(),
+            has_output: false,
+            first_column_only: false,
+            must_run_ahead: false,
+        }
     }
 
     /// Replaces the table with the values of its first column, one per line.
     pub(crate) fn first_column_only(self, first_column_only: bool) -> Self {
         Self { first_column_only, ..self }
+    }
+
+    /// The pages come from a snapshot, which would expire while a slow loop reads the output.
+    pub(crate) fn of_snapshot(self) -> Self {
+        Self { must_run_ahead: true, ..self }
     }
 
     /// Returns the size of the next page, at most `max`.
@@ -47,6 +64,9 @@ impl<'a, T: Serialize> Listing<'a, T> {
     pub(crate) fn add_page(&mut self, mut rows: Vec<T>) -> io::Result<()> {
         rows.truncate(usize::try_from(self.remaining).unwrap_or(usize::MAX));
         self.remaining -= rows.len() as u64;
+        if rows.len() >= SMALL_PAGE_ROWS && std::mem::take(&mut self.must_run_ahead) {
+            self.screen.run_ahead()?;
+        }
         match self.screen.format {
             Format::Jsonl => self.screen.print_list(self.columns, &rows),
             Format::Json => {

@@ -78,6 +78,7 @@ pub struct GlobalArgs {
         help_heading = HEADING,
         hide_env = true,
         env = "BERTH_ACTOR",
+        value_parser = parse_actor,
         value_name = "NAME"
     )]
     pub actor: Option<String>,
@@ -118,6 +119,13 @@ impl GlobalArgs {
     pub fn for_own_cluster(&self, endpoints: Vec<String>) -> Self {
         Self { endpoints, tls: None, token: None, ..self.clone() }
     }
+}
+
+/// A node would cut a longer name, and `berth undo --by` would then find nothing.
+fn parse_actor(text: &str) -> Result<String, String> {
+    let fits = text.len() <= berth_proto::disk::ACTOR_BYTES_MAX;
+    fits.then(|| text.to_owned())
+        .ok_or_else(|| format!("use at most {} bytes", berth_proto::disk::ACTOR_BYTES_MAX))
 }
 
 /// Returns the operating-system user, which is the default actor.

@@ -17,7 +17,7 @@ use berth_json::reconcile::{AzureBudget, Drift, Reconciled};
 use clap::{Args, Subcommand};
 use serde_json::json;
 
-use crate::failure::{EXIT_DONE, EXIT_REFUSED, Failure};
+use crate::failure::{EXIT_DONE, EXIT_REFUSED, EXIT_UNAVAILABLE, Failure};
 use crate::options::GlobalArgs;
 use crate::screen::{Format, Screen};
 use crate::table::{Cell, Column, cell};
@@ -46,6 +46,9 @@ to both Berth and Azure.")]
     /// Compare all devices with Azure, leaving part of the quota for reports
     Sweep(sweep::SweepArgs),
     /// List devices whose mapping differs from Azure
+    #[command(
+        after_help = "Exit codes: 4 if the list is empty, and this leader could read Azure but has not swept yet."
+    )]
     Drift(DriftArgs),
     /// Resolve the drift of a device, a class or a migration
     Resolve(resolve::ResolveArgs),
@@ -254,14 +257,13 @@ async fn drift(common: &GlobalArgs, args: DriftArgs, screen: &mut Screen) -> Res
                     "No drift is recorded{filter}. `berth reconcile sweep` compares all devices with Azure."
                 ));
             }
-            print_warnings(&client, !rows.is_empty(), screen).await;
-            return Ok(EXIT_DONE);
+            return Ok(print_warnings(&client, !rows.is_empty(), screen).await);
         }
     }
 }
 
-/// Says what the drift list may lack. A table with entries also gets the findings that explain them.
-async fn print_warnings(client: &berth_client::Client, has_drift: bool, screen: &mut Screen) {
+/// Says what the drift list may lack. A table with entries also gets the findings that explain them. Returns the exit code.
+async fn print_warnings(client: &berth_client::Client, has_drift: bool, screen: &mut Screen) -> u8 {
     let observed = observations::read(client, "").await;
     for finding in &observed.findings {
         if finding.is(RiskKind::SweepGap) || (has_drift && screen.format == Format::Table) {
@@ -272,7 +274,11 @@ async fn print_warnings(client: &berth_client::Client, has_drift: bool, screen: 
         screen.print_diagnostic(
             "warning: this leader has not swept yet, so drift may be missing until `berth reconcile sweep` has run",
         );
+        if observed.reads_azure {
+            return EXIT_UNAVAILABLE;
+        }
     }
+    EXIT_DONE
 }
 
 /// Explains the first entries whose registrations name other devices. A record of the list has no field for that ID.

@@ -1,54 +1,64 @@
-//! Names what a command drops when it replaces a set, such as the labels of a device.
+//! Refuses or names what a command drops when it replaces a set, such as the labels of a device.
 
 use std::collections::BTreeMap;
 
-use berth_client::Error;
 use berth_core::secret::redact;
 use berth_core::{LABELS_MAX, counted};
 
 use crate::failure::Failure;
-use crate::screen::Screen;
 
 pub(crate) type Labels = BTreeMap<String, String>;
 
 /// A kind of set. Each member is a name, or `KEY=VALUE`. A key with a new value is not dropped.
 pub struct SetKind {
     pub noun: &'static str,
+    /// The value of `--accept` that lets a command drop members.
+    pub loss: &'static str,
     /// How to keep the members.
     pub advice: &'static str,
 }
 
-pub(crate) const LABELS: SetKind =
-    SetKind { noun: "label", advice: "--label replaces all labels unless you add --keep-labels" };
+pub(crate) const LABELS: SetKind = SetKind {
+    noun: "label",
+    loss: "LABELS_REMOVED",
+    advice: "--label replaces all labels unless you add --keep-labels",
+};
 
 impl SetKind {
-    /// Warns if `after` lacks members of `before`.
-    pub fn warn_dropped(
-        &self,
-        owner: &str,
-        before: &[String],
-        after: &[String],
-        dry_run: bool,
-        screen: &mut Screen,
-    ) {
-        let dropped = before.iter().filter(|old| !after.iter().any(|new| key(new) == key(old)));
-        let dropped = Vec::from_iter(dropped.map(|member| quote(member)));
-        if dropped.is_empty() {
-            return;
-        }
-        let verb = if dry_run { "would lose" } else { "lost" };
-        let count = counted(dropped.len() as u64, self.noun);
-        let members = dropped.join(", ");
-        screen.print_diagnostic(&format!("warning: {owner} {verb} {count}: {members}; {}", self.advice));
+    /// Parses the value of `--accept`.
+    pub fn parse_loss(&self, text: &str) -> Result<String, String> {
+        find_kind(text, &[self.loss]).map(|_| self.loss.to_owned())
     }
 
-    /// Warns that the old members are unknown. The write does not depend on that read.
-    pub(crate) fn warn_unread(&self, owner: &str, error: &Error, screen: &mut Screen) {
-        let Self { noun, advice } = self;
-        screen.print_diagnostic(&format!(
-            "warning: cannot check whether {owner} loses a {noun} ({error}); {advice}"
-        ));
+    /// Fails if `after` lacks members of `before`, unless the caller has accepted that. Call this before the write.
+    pub fn check(
+        &self,
+        owner: &str,
+        [before, after]: [&[String]; 2],
+        is_accepted: bool,
+    ) -> Result<(), Failure> {
+        let Self { noun, loss, advice } = self;
+        match describe_dropped(noun, before, after) {
+            Some(dropped) if !is_accepted => Err(Failure::refused(format!(
+                "{owner} would lose {dropped}, so nothing has changed; {advice}; if you intend that, add --accept {loss}"
+            ))),
+            _ => Ok(()),
+        }
     }
+}
+
+/// Counts and lists the members of `before` that `after` lacks, if there are any.
+pub(crate) fn describe_dropped(noun: &str, before: &[String], after: &[String]) -> Option<String> {
+    let dropped = before.iter().filter(|old| !after.iter().any(|new| key(new) == key(old)));
+    let dropped = Vec::from_iter(dropped.map(|member| quote(member)));
+    (!dropped.is_empty()).then(|| format!("{}: {}", counted(dropped.len() as u64, noun), dropped.join(", ")))
+}
+
+/// Returns the position of a value of `--accept`. As for a move, it can have either case, and hyphens for underscores.
+pub fn find_kind(text: &str, kinds: &[&str]) -> Result<usize, String> {
+    let name = text.trim().replace('-', "_");
+    let found = kinds.iter().position(|kind| kind.eq_ignore_ascii_case(&name));
+    found.ok_or_else(|| format!("`{text:.64}` is not a loss of this command; use {}", kinds.join(", ")))
 }
 
 fn key(member: &str) -> &str {

@@ -4,6 +4,7 @@
 
 use std::fmt;
 use std::io::{self, BufWriter, IsTerminal, Write};
+use std::os::unix::fs::FileTypeExt;
 use std::sync::Arc;
 
 use berth_io::terminal::{escape, escape_lines};
@@ -13,6 +14,7 @@ use parking_lot::Mutex;
 use serde::Serialize;
 use serde_json::Value;
 
+use crate::spool::Spool;
 use crate::suggestion;
 use crate::table::{self, Cell, Column};
 
@@ -232,6 +234,17 @@ impl Screen {
     /// Returns stdout, for output that has its own format.
     pub fn stdout(&mut self) -> &mut impl Write {
         &mut self.out
+    }
+
+    /// Lets the command run ahead of the reader of a pipe. Without a writable temporary folder, it changes nothing.
+    pub(crate) fn run_ahead(&mut self) -> io::Result<()> {
+        let is_pipe = std::fs::metadata("/dev/stdout").is_ok_and(|stdout| stdout.file_type().is_fifo());
+        let Some(Ok(file)) = is_pipe.then(tempfile::tempfile) else { return Ok(()) };
+        let handles = [file.try_clone()?, file];
+        self.out.flush()?;
+        let out = std::mem::replace(self.out.get_mut(), Box::new(io::sink()));
+        *self.out.get_mut() = Box::new(Spool::start(handles, out));
+        Ok(())
     }
 
     /// Sends all later results to stderr, because stdout carries a file.

@@ -67,6 +67,11 @@ pub trait TopologyObject: ObjectApi + Debug {
         Default::default()
     }
 
+    /// Returns true if the flags let an update drop members of [`Self::SET`].
+    fn may_drop(_: &Self::Fields) -> bool {
+        false
+    }
+
     /// Adds the stored values that the flags ask to keep.
     async fn keep_stored(_: &Client, _: &mut UpdateArgs<Self::Fields>) -> Result<(), Failure> {
         Ok(())
@@ -139,25 +144,17 @@ async fn update<K: TopologyObject>(
     screen: &mut Screen,
 ) -> Result<(), Failure> {
     K::keep_stored(client, &mut args).await?;
+    let may_drop = K::may_drop(&args.fields);
     let ObjectInput { object, paths, write } = args.fields.into();
     let name = object.name().to_owned();
     let state = object.place().filter(|(_, state)| *state != v1::AcceptState::Unspecified);
-    let replaced = match K::SET.filter(|(path, _)| paths.contains(path)) {
-        Some((_, set)) => {
-            let stored = K::get(client, name.clone(), v1::Consistency::default()).await;
-            Some((set, stored.map(|stored| Some(object.members(&stored?)))))
-        }
-        None => None,
-    };
-    let response = K::update(client, object, mask::<K>(paths)?, args.expected.if_revision, &write).await?;
-    let owner = format!("{} `{name}`", K::NOUN);
-    match replaced {
-        Some((set, Ok(Some([before, after])))) => {
-            set.warn_dropped(&owner, &before, &after, write.dry_run, screen)
-        }
-        Some((set, Err(error))) => set.warn_unread(&owner, &error, screen),
-        _ => {}
+    if let Some((_, set)) = K::SET.filter(|(path, _)| paths.contains(path))
+        && let Some(stored) = K::get(client, name.clone(), v1::Consistency::default()).await?
+    {
+        let [before, after] = object.members(&stored);
+        set.check(&format!("{} `{name}`", K::NOUN), [&before, &after], may_drop)?;
     }
+    let response = K::update(client, object, mask::<K>(paths)?, args.expected.if_revision, &write).await?;
     print_result::<K>(&name, "changed", &write, response, screen)?;
     if let Some((place, state)) = state {
         screen.flush()?;

@@ -99,7 +99,7 @@ impl Facts {
                 "OTHER_HUB",
                 format!("its mapped hub has no identity for it, but a check has found it in use at {other}"),
                 format!(
-                    "if that is the device, run `berth device assign --hub {other} --status assigned {}`, and point its \
+                    "if that is the device, run `berth device assign --hub {other} --status assigned --mapping-only {}`, and point its \
                      enrollment at that hub; otherwise delete that identity",
                     self.operand
                 ),
@@ -221,7 +221,7 @@ impl Facts {
                 format!("its mapping is disabled, but {hub} has an enabled identity for it"),
                 format!(
                     "if it is revoked, run `berth device revoke {0}`; otherwise run \
-                     `berth device assign --hub {hub} --status assigned {0}`",
+                     `berth device assign --hub {hub} --status assigned --mapping-only {0}`",
                     self.operand
                 ),
             ),

@@ -97,8 +97,15 @@ impl Collector for CertificateCollector {
         )?;
         encode(
             "berth_certificate_warning",
-            "Time before its expiry from which the client certificate is overdue; 0 if it is short-lived.",
-            &[("client", client.map(Validity::client_warning_seconds))],
+            "Time before its expiry from which the certificate is overdue; 0 for a short-lived client certificate.",
+            &[
+                ("client", client.map(Validity::client_warning_seconds)),
+                (
+                    "gateway",
+                    gateway
+                        .map(|validity| Validity::warning_seconds(validity.not_after - validity.not_before)),
+                ),
+            ],
         )
     }
 }

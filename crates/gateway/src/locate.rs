@@ -211,7 +211,7 @@ impl Proxy {
         if let [first, second, ..] = found.as_slice() {
             let message = format!(
                 "both {first} and {second} have device `{device}`, and the directory names neither; choose \
-                 one with `berth device assign`"
+                 one with `berth device assign ID --hub HUB --mapping-only`"
             );
             return Err(GatewayError::new(HubErrorCode::InvalidOperation, message));
         }
@@ -286,7 +286,7 @@ impl Proxy {
 pub(crate) fn misplaced_error(device: &str, mapped: &str, actual: &str) -> GatewayError {
     let message = format!(
         "device `{device}` is at {actual}, but the directory names {mapped}; let the device register again, \
-         or run `berth device assign`"
+         or run `berth device assign ID --hub HUB --mapping-only`"
     );
     GatewayError::new(HubErrorCode::InvalidOperation, message)
 }

@@ -45,8 +45,9 @@ pub fn main_reasons(waiting: &[Waiting]) -> Vec<String> {
 
 /// Splits a message after its first clause, which names the cause. Azure's error and the advice follow it.
 pub fn split_cause(message: &str) -> (&str, &str) {
-    let is_outside_code = |at: &usize| message[..*at].matches('`').count().is_multiple_of(2);
-    let end = message.match_indices("; ").map(|(at, _)| at).find(is_outside_code);
+    let count = |at: usize, mark: char| message[..at].matches(mark).count();
+    let is_outside = |at: &usize| count(*at, '`').is_multiple_of(2) && count(*at, '(') <= count(*at, ')');
+    let end = message.match_indices("; ").map(|(at, _)| at).find(is_outside);
     end.map_or((message, ""), |at| (&message[..at], &message[at + "; ".len()..]))
 }
 

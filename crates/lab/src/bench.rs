@@ -27,6 +27,7 @@ use berth_client::{Client, v1};
 use berth_commands::failure::{EXIT_DONE, EXIT_MISSED, EXIT_REFUSED, Failure};
 use berth_commands::options::GlobalArgs;
 use berth_commands::parse;
+use berth_commands::replaced::find_kind;
 use berth_commands::screen::Screen;
 use berth_core::counted;
 use clap::{Args, Subcommand};
@@ -58,6 +59,9 @@ the rounds.")]
 pub struct BenchArgs {
     #[command(subcommand)]
     command: BenchCommand,
+    /// Run in a cluster that has other hubs: OTHER_HUBS
+    #[arg(long, global = true, value_name = "KIND", value_parser = |text: &str| find_kind(text, &[prepare::OTHER_HUBS]))]
+    accept: Option<usize>,
 }
 
 #[derive(Debug, Subcommand)]
@@ -167,6 +171,9 @@ async fn dispatch(common: &GlobalArgs, args: BenchArgs, screen: &mut Screen) -> 
         screen.print_note(&notice);
     }
     if matches!(args.command, Lookup(_) | Batch(_) | Resolve(_) | Assign(_) | Import(_)) {
+        if args.accept.is_none() {
+            prepare::refuse_other_hubs(&common.client()?).await?;
+        }
         screen.print_note(
             "This benchmark adds hubs and devices to the cluster. Remove them with `berth bench clean`.",
         );
@@ -213,7 +220,7 @@ async fn lookup(
             "--compare-json measures single lookups without TLS; use `berth bench lookup` without --tls",
         ));
     }
-    let client = prepare::connect(common, screen).await?;
+    let client = common.client()?;
     prepare::devices(&client, load.devices, screen).await?;
     let channels = raw::connect_with(&common.endpoints, load.connections, &common.credentials()?).await?;
     let consistency = args.consistency.clone();
@@ -315,7 +322,7 @@ async fn alternate_rounds(
 async fn assign(common: &GlobalArgs, args: &AssignBench, screen: &mut Screen) -> Result<u8, Failure> {
     let callers = args.callers.unwrap_or(if args.batch > 1 { 8 } else { 256 });
     validate_load(args.connections, callers, args.devices, args.batch)?;
-    let client = prepare::connect(common, screen).await?;
+    let client = common.client()?;
     prepare::devices(&client, args.devices, screen).await?;
     let leader = write_address(common, &client).await?;
     let connections = args.connections.min(callers);
@@ -371,7 +378,7 @@ async fn checkpoint_index(client: &Client, endpoint: &str) -> Result<u64, Failur
 /// Measures a whole import, reading and parsing included.
 async fn import(common: &GlobalArgs, args: &ImportBench, screen: &mut Screen) -> Result<u8, Failure> {
     validate_load(1, 1, args.devices, 1)?;
-    let client = prepare::connect(common, screen).await?;
+    let client = common.client()?;
     prepare::topology(&client).await?;
     let report = report::import(common, args.devices, screen).await?;
     report.print(screen)?;

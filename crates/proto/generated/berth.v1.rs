@@ -6551,6 +6551,10 @@ pub enum ErrorReason {
     /// names in `accept`.
     /// Status: FAILED_PRECONDITION.
     RiskNotAccepted = 207,
+    /// The cluster has never had a hub, so it cannot tell whether a device exists. Retry after a topology is applied or a
+    /// backup is restored.
+    /// Status: UNAVAILABLE.
+    NoHubs = 208,
 }
 impl ErrorReason {
     /// String value of the enum field names used in the ProtoBuf definition.
@@ -6640,6 +6644,7 @@ impl ErrorReason {
             Self::HistoryTrimmed => "ERROR_REASON_HISTORY_TRIMMED",
             Self::FeatureLevelTooLow => "ERROR_REASON_FEATURE_LEVEL_TOO_LOW",
             Self::RiskNotAccepted => "ERROR_REASON_RISK_NOT_ACCEPTED",
+            Self::NoHubs => "ERROR_REASON_NO_HUBS",
         }
     }
     /// Creates an enum from field names used in the ProtoBuf definition.
@@ -6726,6 +6731,7 @@ impl ErrorReason {
             "ERROR_REASON_HISTORY_TRIMMED" => Some(Self::HistoryTrimmed),
             "ERROR_REASON_FEATURE_LEVEL_TOO_LOW" => Some(Self::FeatureLevelTooLow),
             "ERROR_REASON_RISK_NOT_ACCEPTED" => Some(Self::RiskNotAccepted),
+            "ERROR_REASON_NO_HUBS" => Some(Self::NoHubs),
             _ => None,
         }
     }
@@ -7262,6 +7268,9 @@ pub struct Migration {
     /// True if the spec has `cordon_source`, and that hub or stamp is CORDONED now.
     #[prost(bool, optional, tag = "24")]
     pub source_cordoned: ::core::option::Option<bool>,
+    /// Host names of the hubs that the members leave. Set only while a migration of listed devices is open.
+    #[prost(string, repeated, tag = "25")]
+    pub source_hubs: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 /// Request for `CreateMigration`.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -10927,6 +10936,21 @@ pub struct ImportAndCompareRequest {
     /// Skips each row whose precondition fails, including the one that IF_EXISTS_FAIL implies. Read only with the start.
     #[prost(bool, tag = "2")]
     pub skip_outdated: bool,
+    /// If set, the node leaves out each row that would lose something, and writes the others. Read only with the start.
+    #[prost(message, optional, tag = "3")]
+    pub refusals: ::core::option::Option<ImportRefusals>,
+}
+/// Selects the rows that an import refuses. A row of a current export has the revision of its mapping. It may enable its
+/// device, and move one that has no scope.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ImportRefusals {
+    /// The losses that refuse no row. These kinds otherwise do: OUTDATED, RECREATED, ENABLED, LABELS_REMOVED,
+    /// LABELS_OMITTED, DISPLACED, HUB_REPLACED and REGISTRATION_REPLACED.
+    #[prost(enumeration = "ImportLossKind", repeated, tag = "1")]
+    pub accept: ::prost::alloc::vec::Vec<i32>,
+    /// True if the rows list all labels in one cell, so that a row of a current export may remove some.
+    #[prost(bool, tag = "2")]
+    pub lists_labels: bool,
 }
 /// Response for `ImportAndCompare`.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -10953,6 +10977,12 @@ pub struct ImportComparison {
     /// True if an earlier attempt wrote the chunk, so that nothing could be compared.
     #[prost(bool, tag = "3")]
     pub repeated: bool,
+    /// The losses for which rows were refused. A row can have several.
+    #[prost(message, repeated, tag = "4")]
+    pub refusals: ::prost::alloc::vec::Vec<ImportLoss>,
+    /// The zero-based positions of the refused rows in the chunk. `ImportResponse` does not count them.
+    #[prost(uint32, repeated, tag = "5")]
+    pub refused_rows: ::prost::alloc::vec::Vec<u32>,
 }
 /// The rows of a chunk that have one kind of loss.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -11000,6 +11030,10 @@ pub enum ImportLossKind {
     WithoutHub = 11,
     /// The row's own hub takes a device without a scope off a hub in `names`.
     HubWithoutScope = 12,
+    /// The row takes a device off a hub in `names` that no import has set. Only a refusal has this kind.
+    HubReplaced = 13,
+    /// The row replaces a registration ID that is not a guess.
+    RegistrationReplaced = 14,
 }
 impl ImportLossKind {
     /// String value of the enum field names used in the ProtoBuf definition.
@@ -11021,6 +11055,8 @@ impl ImportLossKind {
             Self::SkippedNoRevision => "IMPORT_LOSS_KIND_SKIPPED_NO_REVISION",
             Self::WithoutHub => "IMPORT_LOSS_KIND_WITHOUT_HUB",
             Self::HubWithoutScope => "IMPORT_LOSS_KIND_HUB_WITHOUT_SCOPE",
+            Self::HubReplaced => "IMPORT_LOSS_KIND_HUB_REPLACED",
+            Self::RegistrationReplaced => "IMPORT_LOSS_KIND_REGISTRATION_REPLACED",
         }
     }
     /// Creates an enum from field names used in the ProtoBuf definition.
@@ -11039,6 +11075,8 @@ impl ImportLossKind {
             "IMPORT_LOSS_KIND_SKIPPED_NO_REVISION" => Some(Self::SkippedNoRevision),
             "IMPORT_LOSS_KIND_WITHOUT_HUB" => Some(Self::WithoutHub),
             "IMPORT_LOSS_KIND_HUB_WITHOUT_SCOPE" => Some(Self::HubWithoutScope),
+            "IMPORT_LOSS_KIND_HUB_REPLACED" => Some(Self::HubReplaced),
+            "IMPORT_LOSS_KIND_REGISTRATION_REPLACED" => Some(Self::RegistrationReplaced),
             _ => None,
         }
     }
@@ -11626,6 +11664,9 @@ pub struct GetObservationsResponse {
     /// The open migrations that are blocked or stalled. Empty if the request names a migration.
     #[prost(message, repeated, tag = "20")]
     pub verdicts: ::prost::alloc::vec::Vec<MigrationVerdict>,
+    /// True if the leader has a credential for a scope or a hub, so that a sweep could find drift. Unset for a migration.
+    #[prost(bool, tag = "21")]
+    pub reads_azure: bool,
 }
 /// Whether a migration needs an operator.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

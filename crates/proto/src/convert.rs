@@ -35,7 +35,7 @@ pub use migration::{
     step_from, time_message,
 };
 pub use packed::{PackedIds, PackedIdsError, pack_ids};
-pub use provenance::{attach_provenance, take_provenance};
+pub use provenance::{PROVENANCE_LABEL, attach_provenance, take_provenance};
 pub use risk::{CONFLICT_RISKS, risk_message, split_risks};
 pub use routing::{desired_edit_with_routing, routing_messages};
 pub use target_check::{target_not_checked, target_warning};

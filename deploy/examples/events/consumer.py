@@ -106,7 +106,7 @@ def handle(message: QueueMessage, events: QueueClient, unreadable: QueueClient) 
         is_final = False
     except (ValueError, RecursionError) as error:
         logging.error("moving message %s to %s: %s", message.id, unreadable.queue_name, error)
-        unreadable.send_message(message.content)
+        unreadable.send_message(message.content, time_to_live=-1)
         is_final = True
     if is_final:
         events.delete_message(message)

@@ -65,8 +65,9 @@ impl Fleet {
                 self.operate(&format!("hub update {hub} --hard {limit}")).await
             }
             Kind::Assign => {
-                let status = step.pick(&["", "", "--status disabled --mapping-only", "--status assigned"])?;
-                self.edit(&format!("device assign {id} --hub {hub} --scope {SCOPE} {status}")).await
+                let status = step.pick(&["", "", "--status disabled", "--status assigned"])?;
+                self.edit(&format!("device assign {id} --hub {hub} --scope {SCOPE} --mapping-only {status}"))
+                    .await
             }
             Kind::Remove => self.edit(&format!("device remove {id}")).await,
             Kind::Import => self.import(hub).await,
@@ -209,7 +210,9 @@ impl Fleet {
         }
         let path = self.bed.dir.path().join("devices.txt");
         std::fs::write(&path, lines.join("\n")).unwrap();
-        self.edit(&format!("import {} --format iothub --hub {hub} --scope {SCOPE}", path.display())).await
+        // An accepted row can set a wrong hub or status, which Berth must then correct.
+        let flags = format!("--hub {hub} --scope {SCOPE} --accept HUB_REPLACED,DISPLACED,ENABLED");
+        self.edit(&format!("import {} --format iothub {flags}", path.display())).await
     }
 
     /// Returns the mapped hub of the step's device, and another hub.

@@ -141,6 +141,6 @@ async fn unfinished_registration_is_checked_for_an_hour_and_is_no_drift() {
     bed.pass_minutes(240, 3_600).await;
     assert_eq!(bed.count_calls("dps."), reads);
     assert_eq!(bed.mapping("unit-000000").await.status(), v1::MappingStatus::Enrolling);
-    assert!(bed.berth("reconcile drift").await.contains("No drift"));
+    assert!(bed.try_berth("reconcile drift").await.1.contains("No drift"));
     bed.stop().await;
 }

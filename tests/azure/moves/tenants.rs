@@ -20,7 +20,8 @@ impl AzureBed {
         let bed = Self::realistic().await;
         bed.berth("stamp create t").await;
         bed.berth(&format!("hub create {D} --stamp t")).await;
-        bed.berth(&format!("scope update {SCOPE} --linked-hub {A} --linked-hub {D}")).await;
+        bed.berth(&format!("scope update {SCOPE} --linked-hub {A} --linked-hub {D} --accept LINKS_REMOVED"))
+            .await;
         bed.berth("route create cora --stamp s").await;
         bed.seed_and_assign("other-a-", A, 1).await;
         bed.seed_and_assign("other-d-", D, 1).await;

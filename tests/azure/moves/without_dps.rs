@@ -233,7 +233,7 @@ async fn device_that_a_rollback_has_overtaken_is_listed_until_it_returns() {
     bed.reach(MigrationPhase::RolledBack).await;
     reconfigure(&bed, A, B).await;
     bed.pass_query_lag();
-    let is_listed = async || bed.berth("reconcile drift").await.contains("WRONG_HUB");
+    let is_listed = async || bed.try_berth("reconcile drift").await.1.contains("WRONG_HUB");
     bed.within(2, is_listed).await;
     reconfigure(&bed, B, A).await;
     bed.within(2, async || !is_listed().await).await;

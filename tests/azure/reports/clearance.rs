@@ -64,7 +64,7 @@ async fn outage_of_another_hub_stops_no_retirement_of_a_device_with_a_record() {
 #[tokio::test]
 async fn outage_of_an_unlinked_hub_postpones_the_event_of_a_device_without_a_record() {
     let bed = with_deleted_identity().await;
-    bed.berth(&format!("scope update {SCOPE} --linked-hub {A}")).await;
+    bed.berth(&format!("scope update {SCOPE} --linked-hub {A} --accept LINKS_REMOVED")).await;
     bed.delete_record(ID).await;
     bed.set_outage(B, true).await;
     bed.hint(ID).await;
@@ -100,7 +100,7 @@ async fn sweep_keeps_the_import_of_a_carried_device_beside_its_leftover() {
     carry(&bed).await;
     let list = bed.dir.path().join("devices.csv");
     std::fs::write(&list, format!("device_id,hub\n{ID},{B}\n")).unwrap();
-    bed.berth(&format!("import {}", list.display())).await;
+    bed.berth(&format!("import {} --accept HUB_REPLACED", list.display())).await;
     bed.finish_sweep().await;
     assert!(bed.are_at(&units(1), Some(B)));
     bed.stop().await;

@@ -105,7 +105,7 @@ async fn diagnosis_quotes_the_reason_of_a_revocation() {
 #[tokio::test]
 async fn diagnosis_names_the_other_hub_and_its_command_works() {
     let bed = AzureBed::with_individuals(1).await;
-    bed.berth(&format!("device assign {ID} --hub {B}")).await;
+    bed.berth(&format!("device assign {ID} --hub {B} --mapping-only")).await;
     assert_diagnosis(&bed, "OTHER_HUB", A).await;
     bed.berth(&format!("reconcile resolve --adopt {ID}")).await;
     assert_eq!(bed.mapping(ID).await.hub, A);

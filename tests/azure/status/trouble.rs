@@ -45,9 +45,10 @@ async fn blocked_move_is_marked_and_its_members_have_not_arrived() {
 }
 
 #[tokio::test]
-async fn empty_drift_list_warns_until_the_leader_has_swept() {
+async fn empty_drift_list_is_no_result_until_the_leader_has_swept() {
     let bed = AzureBed::realistic().await;
-    assert!(bed.berth("reconcile drift --json").await.contains("has not swept"));
+    let (code, output) = bed.try_berth("reconcile drift --json").await;
+    assert!(code == 4 && output.contains("has not swept"), "{output}");
     bed.finish_sweep().await;
     assert_eq!(bed.berth("reconcile drift --json").await, "[]\n");
     bed.stop().await;

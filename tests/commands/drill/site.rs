@@ -101,7 +101,7 @@ pub fn run_all(cases: &[Case]) {
         assert!(failed.is_empty(), "these cases failed: {failed:?}");
     });
     assert_eq!(sites[0].berth("migrate list"), json!([]));
-    assert_eq!(sites[0].berth("reconcile drift"), json!([]));
+    assert_eq!(berth_at(&sites[0].endpoint, &["reconcile", "drift", "--json"]).out, "[]\n");
 }
 
 /// Returns the policy `all`, and for each right a policy of that name that lacks it.

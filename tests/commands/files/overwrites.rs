@@ -1,4 +1,4 @@
-//! An import names what it overwrites.
+//! An import names what it overwrites, once the operator has accepted that.
 
 use std::fs;
 
@@ -12,18 +12,21 @@ pub(super) fn run(bed: &CommandBed, line: &str) -> Value {
     bed.json(&Vec::from_iter(line.split_whitespace()))
 }
 
-fn export(bed: &CommandBed, format: &str) -> String {
+/// `refusals` tests the imports without it.
+pub(crate) const ACCEPT_ALL: &str = "--accept=OUTDATED,RECREATED,HUB_REPLACED,DISPLACED,ENABLED,LABELS_REMOVED,LABELS_OMITTED,REGISTRATION_REPLACED";
+
+pub(super) fn export(bed: &CommandBed, format: &str) -> String {
     bed.file("export", &bed.berth(&["export", "--format", format]).out)
 }
 
-fn edit(file: &str, from: &str, to: &str) {
+pub(super) fn edit(file: &str, from: &str, to: &str) {
     fs::write(file, fs::read_to_string(file).unwrap().replace(from, to)).unwrap();
 }
 
 /// Asserts that a dry run and then the import print exactly one warning for each fragment.
 #[track_caller]
 fn import(bed: &CommandBed, file: &str, flags: &str, fragments: &[&str]) -> Value {
-    let args = Vec::from_iter(["import", file].into_iter().chain(flags.split_whitespace()));
+    let args = Vec::from_iter(["import", file, ACCEPT_ALL].into_iter().chain(flags.split_whitespace()));
     let outputs = ["--dry-run", "--json"].map(|flag| bed.berth(&[&args[..], &[flag]].concat()));
     for output in &outputs {
         output.assert_exit(0, fragments);
@@ -32,18 +35,18 @@ fn import(bed: &CommandBed, file: &str, flags: &str, fragments: &[&str]) -> Valu
     serde_json::from_str(&outputs[1].out).unwrap()
 }
 
-fn bed_with_older_export(format: &str) -> (CommandBed, String) {
+pub(super) fn bed_with_older_export(format: &str) -> (CommandBed, String) {
     let bed = bed_with_devices(5);
-    run(&bed, "device assign d0 --label ring=1");
+    run(&bed, "device assign d0 --label ring=1 --accept LABELS_REMOVED");
     let file = export(&bed, format);
     run(&bed, "device assign d1 --status disabled");
     run(&bed, "device remove d2");
     run(&bed, "device move d3 --to h2.example");
-    run(&bed, "device assign d4 --label customer=B --label new=1");
+    run(&bed, "device assign d4 --label customer=B --label new=1 --keep-labels");
     (bed, file)
 }
 
-fn bed_with_scope() -> CommandBed {
+pub(super) fn bed_with_scope() -> CommandBed {
     let bed = bed_with_devices(2);
     run(&bed, "scope create 0ne1");
     run(&bed, "device assign d0 --scope 0ne1");
@@ -131,7 +134,7 @@ fn id_that_lost_its_zeros_is_named() {
 #[test]
 fn hub_export_names_enabled_devices_and_removed_labels() {
     let bed = bed_with_scope();
-    run(&bed, "device assign d0 --status disabled --label owner=anna");
+    run(&bed, "device assign d0 --status disabled --label owner=anna --accept LABELS_REMOVED");
     let file = bed.file("hub.txt", r#"{"id":"d0","eTag":"MQ==","status":"enabled","tags":{"ring":1}}"#);
     import(&bed, &file, "--hub h1.example --label-tag ring --keep-labels", &["enables 1 device (`d0`)"]);
     import(&bed, &file, "--hub h1.example --label-tag ring", &["label `owner` from 1 device (`d0`)"]);
@@ -221,7 +224,7 @@ fn rows_that_are_not_written_lose_nothing() {
     let file = bed.file("b.csv", "device_id,scope\nd0,0ne9\nd1,\n");
     let output = bed.berth(&["import", &file, "--hub", "h2.example"]);
     assert!(output.code == 1 && !output.err.contains("warning"), "{}", output.err);
-    bed.berth(&["import", &file, "--hub", "h2.example", "--on-error", "continue"])
+    bed.berth(&["import", &file, "--hub", "h2.example", "--on-error", "continue", ACCEPT_ALL])
         .assert_exit(1, &["moves 1 device (`d1`)"]);
 }
 

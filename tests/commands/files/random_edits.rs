@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use proptest::prelude::*;
 use serde_json::{Value, json};
 
-use super::overwrites::run;
+use super::overwrites::{ACCEPT_ALL, run};
 use crate::CommandBed;
 use crate::moves::bed_with_devices;
 
@@ -16,8 +16,8 @@ const COMMANDS: &[&str] = &[
     "assign --hub h1.example --status assigned",
     "assign --hub h2.example",
     "assign --hub h1.example --status disabled",
-    "assign --hub h1.example --label a=1 --label b=1",
-    "assign --hub h1.example --label a=2",
+    "assign --hub h1.example --label a=1 --label b=1 --accept LABELS_REMOVED",
+    "assign --hub h1.example --label a=2 --accept LABELS_REMOVED",
 ];
 
 type Directory = BTreeMap<String, Value>;
@@ -28,6 +28,7 @@ enum Step {
     Export,
     EditRow(usize, &'static str, Value),
     Import { is_safe: bool, keeps_labels: bool },
+    ImportWithoutConsent,
 }
 
 fn step() -> impl Strategy<Value = Step> {
@@ -40,6 +41,7 @@ fn step() -> impl Strategy<Value = Step> {
     prop_oneof![
         2 => (0..DEVICES, prop::sample::select(COMMANDS)).prop_map(|(no, command)| Step::Command(no, command)),
         1 => Just(Step::Export),
+        1 => Just(Step::ImportWithoutConsent),
         4 => (0..DEVICES, cell).prop_map(|(no, (field, value))| Step::EditRow(no, field, value)),
         2 => any::<(bool, bool)>().prop_map(|(is_safe, keeps_labels)| Step::Import { is_safe, keeps_labels }),
     ]
@@ -56,7 +58,7 @@ fn labels(row: &Value) -> impl Iterator<Item = (&String, &Value)> {
 
 fn check_import(bed: &CommandBed, rows: &Directory, is_safe: bool, keeps_labels: bool) {
     let file = bed.file("rows.json", &json!(Vec::from_iter(rows.values())).to_string());
-    let mut args = vec!["import", &file];
+    let mut args = vec!["import", &file, ACCEPT_ALL];
     args.extend(is_safe.then_some("--if-exists=unchanged"));
     args.extend(keeps_labels.then_some("--keep-labels"));
     let before = export(bed);
@@ -86,6 +88,25 @@ fn check_import(bed: &CommandBed, rows: &Directory, is_safe: bool, keeps_labels:
     }
 }
 
+/// Without consent, exactly the outdated rows that differ are left out.
+fn check_refusals(bed: &CommandBed, rows: &Directory) {
+    let file = bed.file("rows.json", &json!(Vec::from_iter(rows.values())).to_string());
+    let before = export(bed);
+    let output = bed.berth(&["import", &file]);
+    let after = export(bed);
+    let mut has_refused = false;
+    for (id, row) in rows {
+        let [old, new] = [&before, &after].map(|directory| directory.get(id).unwrap_or(&Value::Null));
+        let matches = ["hub", "status", "labels"].iter().all(|field| new[field] == row[field]);
+        assert!(
+            if old["revision"] == row["revision"] { matches } else { old == new },
+            "row {row}\nold {old}\nnew {new}"
+        );
+        has_refused |= !matches;
+    }
+    assert_eq!(output.code, u8::from(has_refused), "{}", output.err);
+}
+
 proptest! {
     #![proptest_config(ProptestConfig { cases: 6, max_shrink_iters: 100, ..ProptestConfig::default() })]
 
@@ -100,6 +121,7 @@ proptest! {
                     assert!(matches!(output.code, 0 | 3), "{}", output.err);
                 }
                 Step::Export => rows = export(&bed),
+                Step::ImportWithoutConsent => check_refusals(&bed, &rows),
                 Step::EditRow(no, field, value) => {
                     if let Some(row) = rows.get_mut(&format!("d{no}")) {
                         row[field] = value;

@@ -50,7 +50,7 @@ fn everyday_commands_work_in_order() {
         assert_eq!(output.code, u8::from(is_unconfirmed), "{args:?}: {}{}", output.out, output.err);
     }
     bed.json(&["hub", "uncordon", "test-1.azure-devices.net"]);
-    let again = bed.json(&["import", &devices]);
+    let again = bed.json(&["import", &devices, "--if-exists", "unchanged"]);
     assert_eq!(
         (&again["bad"], again["lines"].as_u64()),
         (&json!(0), Some(20)),

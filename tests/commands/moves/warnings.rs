@@ -57,7 +57,7 @@ fn close_and_cut_over(bed: &CommandBed, source: &str) -> String {
 }
 
 #[test]
-fn apply_warns_if_it_reverses_a_migration() {
+fn apply_refuses_to_reverse_a_migration_until_its_commands_have_run() {
     for source in ["test-1", "h1.example"] {
         let bed = bed_with_devices(1);
         let file = close_and_cut_over(&bed, source);
@@ -65,7 +65,11 @@ fn apply_warns_if_it_reverses_a_migration() {
         let opens = format!("`{source}`, which migration 1 closed");
         for flag in ["--dry-run", "--json"] {
             let output = bed.berth(&["apply", "-f", &file, flag]);
-            output.assert_exit(0, &[&opens, "returns route `app.example` to stamp `test-1`"]);
+            output.assert_exit(1, &[&opens, "returns route `app.example` to stamp `test-1`"]);
+        }
+        let refusal = bed.berth(&["apply", "-f", &file]).err;
+        for advice in refusal.split("`berth ").skip(1) {
+            bed.json(&split_args(advice.split('`').next().unwrap()));
         }
         assert_eq!(bed.berth(&["apply", "-f", &file]).err, "");
     }
@@ -135,7 +139,7 @@ fn commands_warn_above_one_million_devices_per_hub() {
         assert!(result["warnings"].to_string().contains(&expected), "{result}");
     };
     let file = bed.file("grow.csv", "device_id,scope\nnew,\nd0,\na,\nrejected,0ne9\n");
-    bed.berth(&["import", &file, "--hub", "h1.example", "--dry-run"])
+    bed.berth(&["import", &file, "--hub", "h1.example", "--dry-run", "--accept=DISPLACED"])
         .assert_exit(1, &["has 1000001 devices"]);
     assert_eq!(
         run("migrate create --to h1.example --dry-run a")["warnings"].to_string().find("would hold"),

@@ -90,12 +90,17 @@ impl Validity {
         self.not_after - ASN1Time::now().timestamp()
     }
 
+    /// Returns the time before its expiry from which a server's certificate of this lifetime is overdue for renewal.
+    pub fn warning_seconds(lifetime: i64) -> i64 {
+        (30 * DAY).min(lifetime / 4)
+    }
+
     /// Returns the time before its expiry from which a client's certificate is overdue for renewal.
     ///
     /// Tools renew a certificate with up to a third of its life left, and a short-lived one only at its very end.
     pub fn client_warning_seconds(self) -> i64 {
         let lifetime = self.not_after - self.not_before;
-        if lifetime < SHORT_LIFETIME { 0 } else { (30 * DAY).min(lifetime / 4) }
+        if lifetime < SHORT_LIFETIME { 0 } else { Self::warning_seconds(lifetime) }
     }
 
     /// Describes a client's certificate that has `left` seconds left, if it is overdue or has expired.

@@ -18,7 +18,7 @@ use rcgen::KeyPair;
 use time::OffsetDateTime;
 
 use super::files::{self, Certificate};
-use super::issue::{AUTHORITY_PREFIX, Signer, Subject, generate_authority, generate_key};
+use super::issue::{AUTHORITY_PREFIX, Signer, Subject, generate_authority, generate_key, lifetime_days};
 use crate::backup::refused;
 
 pub(super) const AUTHORITY_FOLDER: &str = "authority";
@@ -90,7 +90,11 @@ impl Authority {
                 ));
                 continue;
             };
-            let mut subject = Subject::client(leaf.subject);
+            let mut subject = Subject::client(&leaf.subject);
+            // An expiring authority may have shortened this certificate, and its successors must not stay as short.
+            let is_clipped =
+                self.trusted.iter().any(|ca| ca.subject == leaf.issuer && ca.not_after <= leaf.not_after);
+            subject.days = lifetime_days(&leaf).max(if is_clipped { subject.days } else { 0 });
             if subject.is_node() {
                 subject.hosts = leaf.names;
             }
@@ -100,7 +104,7 @@ impl Authority {
     }
 
     /// Creates the folder of a new subject.
-    pub(super) fn add(&self, subject: &Subject, days: u16) -> Result<(), Failure> {
+    pub(super) fn add(&self, subject: &Subject, days: Option<u16>) -> Result<(), Failure> {
         let key = generate_key()?;
         let certificate = self.signer(days)?.sign(subject, &key)?;
         let bundle: String = self.trusted.iter().map(Certificate::pem).collect();
@@ -111,8 +115,8 @@ impl Authority {
         )
     }
 
-    /// Signs the existing keys again. Returns the new expiry date.
-    pub(super) fn renew(&self, subjects: &[Subject], days: u16) -> Result<OffsetDateTime, Failure> {
+    /// Signs the existing keys again. Returns the earliest of the new expiry dates.
+    pub(super) fn renew(&self, subjects: &[Subject], days: Option<u16>) -> Result<OffsetDateTime, Failure> {
         let signer = self.signer(days)?;
         let mut renewed = Vec::new();
         for subject in subjects {
@@ -122,11 +126,15 @@ impl Authority {
         for (certificate, folder) in renewed {
             files::write(&folder, &[(CERTIFICATE_FILE, &certificate)])?;
         }
-        Ok(signer.not_after)
+        Ok(subjects
+            .iter()
+            .map(|subject| signer.not_after(subject))
+            .min()
+            .unwrap_or_else(OffsetDateTime::now_utc))
     }
 
     /// Runs the next step of a rotation and returns it.
-    pub(super) fn rotate(self, subjects: &[Subject], days: u16) -> Result<RotationStep, Failure> {
+    pub(super) fn rotate(self, subjects: &[Subject], days: Option<u16>) -> Result<RotationStep, Failure> {
         let folder = self.dir.join(AUTHORITY_FOLDER);
         match (&self.trusted[..], self.active) {
             ([old], _) => {
@@ -148,7 +156,7 @@ impl Authority {
         }
     }
 
-    fn signer(&self, days: u16) -> Result<Signer<'_>, Failure> {
+    fn signer(&self, days: Option<u16>) -> Result<Signer<'_>, Failure> {
         Signer::new(&self.trusted[self.active], &self.key, days)
     }
 

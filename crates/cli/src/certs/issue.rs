@@ -14,6 +14,7 @@ use crate::backup::refused;
 pub(super) const NODE_FOLDER: &str = "node";
 /// Start of the common name of each authority.
 pub(super) const AUTHORITY_PREFIX: &str = "Berth CA ";
+const DEFAULT_DAYS: u16 = 365;
 const AUTHORITY_LIFETIME: Duration = Duration::days(3_653);
 /// Certificates are backdated for machines whose clocks are behind.
 const CLOCK_SKEW: Duration = Duration::hours(1);
@@ -24,15 +25,17 @@ pub(super) struct Subject {
     pub(super) name: String,
     /// The node's TLS name, then its additional hosts. Empty for clients.
     pub(super) hosts: Vec<String>,
+    /// The lifetime that its next certificate gets by default.
+    pub(super) days: u16,
 }
 
 impl Subject {
     pub(super) fn node(tls_name: String, hosts: Vec<String>) -> Self {
-        Self { name: NODE_FOLDER.to_owned(), hosts: [vec![tls_name], hosts].concat() }
+        Self { name: NODE_FOLDER.to_owned(), hosts: [vec![tls_name], hosts].concat(), days: DEFAULT_DAYS }
     }
 
     pub(super) fn client(name: impl Into<String>) -> Self {
-        Self { name: name.into(), hosts: Vec::new() }
+        Self { name: name.into(), hosts: Vec::new(), days: DEFAULT_DAYS }
     }
 
     pub(super) fn is_node(&self) -> bool {
@@ -40,17 +43,23 @@ impl Subject {
     }
 }
 
-/// Signs certificates that share an expiry date.
+/// Whole days omit the backdating, which would otherwise lengthen a certificate at each renewal.
+pub(super) fn lifetime_days(certificate: &Certificate) -> u16 {
+    u16::try_from((certificate.not_after - certificate.not_before).whole_days())
+        .unwrap_or(DEFAULT_DAYS)
+        .max(1)
+}
+
 pub(super) struct Signer<'a> {
     issuer: Issuer<'static, &'a KeyPair>,
-    pub(super) not_after: OffsetDateTime,
+    authority_expires: OffsetDateTime,
+    /// Overrides each subject's lifetime.
+    days: Option<u16>,
 }
 
 impl<'a> Signer<'a> {
-    /// Limits the lifetime to that of the authority.
-    pub(super) fn new(authority: &Certificate, key: &'a KeyPair, days: u16) -> Result<Self, Failure> {
-        let now = OffsetDateTime::now_utc();
-        if authority.not_after <= now {
+    pub(super) fn new(authority: &Certificate, key: &'a KeyPair, days: Option<u16>) -> Result<Self, Failure> {
+        if authority.not_after <= OffsetDateTime::now_utc() {
             let date = authority.not_after.date();
             return Err(refused(format!(
                 "the authority expired on {date}; replace it with `berth certs rotate`"
@@ -58,13 +67,20 @@ impl<'a> Signer<'a> {
         }
         Ok(Self {
             issuer: Issuer::new(authority_params(&authority.subject)?, key),
-            not_after: authority.not_after.min(now + Duration::days(days.into())),
+            authority_expires: authority.not_after,
+            days,
         })
+    }
+
+    /// No certificate outlives its authority.
+    pub(super) fn not_after(&self, subject: &Subject) -> OffsetDateTime {
+        self.authority_expires
+            .min(OffsetDateTime::now_utc() + Duration::days(self.days.unwrap_or(subject.days).into()))
     }
 
     /// Returns the certificate in PEM format.
     pub(super) fn sign(&self, subject: &Subject, key: &KeyPair) -> Result<String, Failure> {
-        let mut params = params(&subject.name, &subject.hosts, self.not_after)?;
+        let mut params = params(&subject.name, &subject.hosts, self.not_after(subject))?;
         params.is_ca = IsCa::ExplicitNoCa;
         params.use_authority_key_identifier_extension = true;
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];

@@ -102,13 +102,13 @@ impl Client {
     pub async fn import_and_compare(
         &self,
         start: v1::ImportStart,
-        skip_outdated: bool,
+        comparison: v1::ImportAndCompareRequest,
         is_resumed: bool,
         chunks: mpsc::Receiver<v1::ImportChunk>,
         on_ack: impl FnMut(&Ack),
     ) -> Result<ImportTotals, Error> {
         let maybe_written = if is_resumed { CHUNKS_IN_FLIGHT_MAX } else { 0 };
-        let state = ImportState { maybe_written, compares: true, skip_outdated, ..ImportState::default() };
+        let state = ImportState { maybe_written, comparison: Some(comparison), ..ImportState::default() };
         Callback::drive(on_ack, |on_ack| self.start_import(state, start, chunks, on_ack)).await
     }
 
@@ -245,8 +245,8 @@ struct ImportState {
     input_ended: bool,
     /// Whether a follower forwards the current stream.
     is_forwarded: bool,
-    compares: bool,
-    skip_outdated: bool,
+    /// The options of `ImportAndCompare`, if the import uses that.
+    comparison: Option<v1::ImportAndCompareRequest>,
     totals: ImportTotals,
 }
 

@@ -13,7 +13,8 @@ use std::time::Duration;
 
 use berth_auth::tls::{DEFAULT_NODE_NAME, HandshakeError, Tls};
 use berth_io::connect::{Connection, Stream};
-use futures_util::FutureExt;
+use futures_util::future::MapOk;
+use futures_util::{FutureExt, TryFutureExt};
 use http::{HeaderName, Uri};
 use hyper_util::rt::TokioIo;
 use socket2::TcpKeepalive;
@@ -61,7 +62,7 @@ impl Channel {
 impl Service<http::Request<Body>> for Channel {
     type Response = http::Response<Body>;
     type Error = transport::Error;
-    type Future = transport::channel::ResponseFuture;
+    type Future = MapOk<transport::channel::ResponseFuture, fn(Self::Response) -> Self::Response>;
 
     fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Self::Error>> {
         self.refresh = self.refresh.take().or_else(|| self.token.as_ref()?.refresh());
@@ -76,8 +77,22 @@ impl Service<http::Request<Body>> for Channel {
         if let Some(token) = &self.token {
             request.headers_mut().insert(&TOKEN_HEADER, token.header());
         }
-        self.inner.call(request)
+        self.inner.call(request).map_ok(explain_error_page)
     }
+}
+
+/// tonic would decode a proxy's error page as a message, and report an invalid compression flag.
+fn explain_error_page(response: http::Response<Body>) -> http::Response<Body> {
+    let (status, media_type) = (response.status(), response.headers().get(http::header::CONTENT_TYPE));
+    if status.is_success()
+        || media_type.is_none_or(|media_type| media_type.as_bytes().starts_with(b"application/grpc"))
+    {
+        return response;
+    }
+    tonic::Status::unavailable(format!(
+        "a proxy or a web server has answered with HTTP {status} instead of a node"
+    ))
+    .into_http()
 }
 
 /// Opens all connections of a client, so that leader hints and discovered nodes get the same protection as the

@@ -3,7 +3,7 @@
 use berth_client::{Client, v1};
 
 use crate::failure::Failure;
-use crate::replaced::SetKind;
+use crate::replaced::describe_dropped;
 use crate::screen::Screen;
 use crate::topology::{TopologyObject, all_objects};
 
@@ -57,6 +57,9 @@ pub(super) fn warn(read: Result<Vec<Replacement>, Failure>, dry_run: bool, scree
         ));
     }
     for Replacement { owner, noun, members: [before, after] } in read.unwrap_or_default() {
-        SetKind { noun, advice: ADVICE }.warn_dropped(&owner, &before, &after, dry_run, screen);
+        if let Some(dropped) = describe_dropped(noun, &before, &after) {
+            let verb = if dry_run { "would lose" } else { "lost" };
+            screen.print_diagnostic(&format!("warning: {owner} {verb} {dropped}; {ADVICE}"));
+        }
     }
 }

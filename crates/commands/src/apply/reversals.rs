@@ -1,44 +1,47 @@
-//! Warns if a topology file changes a state, or reverses what a migration has changed. An outdated file does that unnoticed.
+//! Refuses a topology file that reverses what a migration has changed. An outdated file would do that unnoticed.
 
-use berth_client::{Client, Error, v1};
+use berth_client::{Client, v1};
+use berth_io::shell;
 use berth_json::migration::{is_undone, number};
 use v1::TopologyKind as Kind;
 use v1::migration_spec::Population;
 
+use crate::failure::Failure;
 use crate::screen::Screen;
 
-/// Never fails, because the file has already been applied.
-pub(super) async fn warn(client: &Client, changes: &[v1::TopologyChange], screen: &mut Screen) {
-    let suspects = Vec::from_iter(changes.iter().filter_map(|change| Some((change, suspect_field(change)?))));
-    let mut warnings = Vec::from_iter(suspects.iter().map(|(change, field)| state_change(change, field)));
-    if !suspects.is_empty()
-        && let Err(error) = name_migrations(client, &suspects, &mut warnings).await
-    {
-        warnings.push(Some(format!("could not check whether the file reverses a migration: {error}")));
-    }
-    for warning in warnings.into_iter().flatten() {
-        screen.print_diagnostic(&format!("warning: {warning}"));
-    }
+/// Returns false if the file has no route and no state.
+pub(super) fn is_possible(desired: &v1::DesiredTopology) -> bool {
+    let has_state = desired.hubs.iter().any(|hub| hub.state.is_some())
+        || desired.stamps.iter().any(|stamp| stamp.state.is_some());
+    has_state || !desired.routes.is_empty()
 }
 
-/// Gives each suspect the warning of the newest migration that it reverses.
-async fn name_migrations(
-    client: &Client,
-    suspects: &[(&v1::TopologyChange, &v1::FieldChange)],
-    warnings: &mut [Option<String>],
-) -> Result<(), Error> {
-    let mut request = v1::ListMigrationsRequest::default();
-    loop {
-        let page = client.migrations(request.clone()).await?;
+/// Fails if a change of a dry run reverses a migration. It names the newest migration for each change.
+pub(super) async fn refuse(client: &Client, changes: &[v1::TopologyChange]) -> Result<(), Failure> {
+    let suspects = Vec::from_iter(changes.iter().filter_map(|change| Some((change, suspect_field(change)?))));
+    let mut reversals = vec![None; suspects.len()];
+    let mut request = (!suspects.is_empty()).then(v1::ListMigrationsRequest::default);
+    while let Some(next) = request {
+        let page = client.migrations(next).await?;
         for migration in &page.migrations {
-            for ((change, field), warning) in suspects.iter().zip(&mut *warnings) {
-                *warning = reversal(migration, change, field).or(warning.take());
+            for ((change, field), found) in suspects.iter().zip(&mut reversals) {
+                *found = reversal(migration, change, field).or(found.take());
             }
         }
-        if page.next_page_token.is_empty() {
-            return Ok(());
-        }
-        request.page_token = page.next_page_token;
+        let page_token = page.next_page_token;
+        request =
+            (!page_token.is_empty()).then(|| v1::ListMigrationsRequest { page_token, ..Default::default() });
+    }
+    let reversals = Vec::from_iter(reversals.into_iter().flatten());
+    if reversals.is_empty() {
+        return Ok(());
+    }
+    Err(Failure::refused(format!("nothing was applied. {}", reversals.join(". "))))
+}
+
+pub(super) fn warn_of_states(changes: &[v1::TopologyChange], screen: &mut Screen) {
+    for warning in changes.iter().filter_map(|change| state_change(change, suspect_field(change)?)) {
+        screen.print_diagnostic(&format!("warning: {warning}"));
     }
 }
 
@@ -79,9 +82,12 @@ fn reversal(
     if change.object() == Kind::Route {
         migration.turned_routes.iter().find(|route| route.key == *name && route.stamp == field.after)?;
         return Some(format!(
-            "the file returns route `{name}` to stamp `{}`, from which migration {no} moved it, but no device \
-             returns; to keep the move, set the route's stamp to `{}` in the file and apply it",
-            field.after, field.before
+            "The file returns route `{name}` to stamp `{}`, from which migration {no} moved it, but no device returns; set \
+             the route's stamp to `{}` in the file, or first run `berth route update --stamp {} {}`",
+            field.after,
+            field.before,
+            shell::operand(&field.after),
+            shell::operand(name)
         ));
     }
     let spec = migration.spec.as_ref().filter(|spec| spec.cordon_source && field.after == "ACTIVE")?;
@@ -92,8 +98,9 @@ fn reversal(
         _ => return None,
     };
     Some(format!(
-        "the file opens {kind} `{name}`, which migration {no} closed; to keep it closed, set its state to `{}` in \
-         the file and apply it",
-        field.before.to_lowercase()
+        "The file opens {kind} `{name}`, which migration {no} closed; set its state to `{}` in the file, or first run \
+         `berth {kind} uncordon {}`",
+        field.before.to_lowercase(),
+        shell::operand(name)
     ))
 }

@@ -14,8 +14,20 @@ pub(crate) struct RetiredArgs {
     #[arg(long, conflicts_with = "statuses")]
     retired: bool,
     /// Only devices that have been retired for at least this long, such as 90d
-    #[arg(long, value_name = "DURATION", value_parser = parse::duration, conflicts_with = "statuses")]
+    #[arg(long, value_name = "DURATION", value_parser = parse_age, conflicts_with = "statuses")]
     retired_for: Option<Duration>,
+}
+
+/// `6m`, meant as six months, would remove the devices that were retired this morning.
+fn parse_age(text: &str) -> Result<Duration, String> {
+    let age = parse::duration(text)?;
+    if text.ends_with('m') {
+        let (days, seconds) = (age.as_secs() / 2, age.as_secs());
+        return Err(format!(
+            "`m` means minutes; write months as days, such as {days}d, or minutes as {seconds}s"
+        ));
+    }
+    Ok(age)
 }
 
 impl RetiredArgs {

@@ -156,12 +156,12 @@ fn explain(row: &Row, screen: &mut Screen) {
 }
 
 /// Refuses to disable only the mapping of a device whose scope Berth reads. Its next lookup would undo that.
-pub(super) async fn refuse_in_dps(client: &Client, assignment: &v1::DeviceAssignment) -> Result<(), Failure> {
+pub(super) async fn refuse_in_dps(
+    client: &Client,
+    assignment: &v1::DeviceAssignment,
+    current: &v1::Mapping,
+) -> Result<(), Failure> {
     let id = &assignment.device_id;
-    let current = match super::read(client, id).await {
-        Err(error) if error.is_not_found() => v1::Mapping::default(),
-        result => result?,
-    };
     let name = if assignment.scope.is_empty() { current.scope.clone() } else { assignment.scope.clone() };
     if name.is_empty() || current.status() == v1::MappingStatus::Disabled {
         return Ok(());

@@ -1,8 +1,9 @@
-//! Chooses the hub for `berth device move` and `berth device assign`.
+//! Chooses and checks the hub for `berth device move` and `berth device assign`.
 
 use std::cmp::Reverse;
 
 use berth_client::{Client, v1};
+use berth_io::shell;
 use berth_json::migration::Place;
 use berth_ops::read;
 
@@ -36,13 +37,34 @@ pub(super) async fn resolve(
     Ok(())
 }
 
+/// Refuses to change the hub of a device that has a scope. Lookups would name a hub that lacks the device.
+pub(super) async fn refuse_in_scope(
+    client: &Client,
+    assignment: &v1::DeviceAssignment,
+    current: &v1::Mapping,
+) -> Result<(), Failure> {
+    let has_scope = !current.scope.is_empty() || !assignment.scope.is_empty();
+    if !has_scope || current.hub.is_empty() || assignment.hub.is_empty() || assignment.hub == current.hub {
+        return Ok(());
+    }
+    // Only the node knows all names of a hub.
+    let request =
+        v1::AssignRequest { validate_only: true, assignment: Some(assignment.clone()), ..Default::default() };
+    let Some(v1::MappingOnlyMove { from, to, .. }) = client.assign(request).await?.mapping_only else {
+        return Ok(());
+    };
+    let id = &assignment.device_id;
+    Err(Failure::refused(format!(
+        "`{id}` has a scope, and DPS would keep it at {from}, so nothing has changed; to move it, run `berth migrate \
+         create --to {to} --automatic {}`; if it is already at {to}, add --mapping-only",
+        shell::operand(id)
+    )))
+}
+
 /// Ranks the hubs as a migration does. A device that is already in the stamp keeps its hub, so a retry sends the
 /// same request.
 async fn choose(client: &Client, stamp: &str, assignment: &v1::DeviceAssignment) -> Result<String, Failure> {
-    let current = match super::read(client, &assignment.device_id).await {
-        Err(error) if error.is_not_found() => v1::Mapping::default(),
-        result => result?,
-    };
+    let current = super::read_if_known(client, &assignment.device_id).await?;
     if current.stamp == stamp {
         return Ok(current.hub);
     }

@@ -240,7 +240,12 @@ fn find_header(lines: &[&Line], separators: &[u8], options: &Options) -> Option<
         let has_number = header.score() == (1, false)
             && lines[*at].is_id()
             && header.names.iter().any(|name| name.parse::<u64>().is_ok());
-        header.columns.contains(&Column::Id) && !continues_list && !has_number
+        // A row such as `pump-2,device,error` has known names too. Unlike a title, the real header is as wide.
+        let width = |cells: &[String]| cells.iter().filter(|cell| !cell.is_empty()).count();
+        let is_as_wide = |line: &&Line| width(&split(&line.text, header.separator)) >= width(&header.names);
+        let is_named = header.score().1 || options.args.id_column.is_some();
+        let is_row = || !is_named && header.names.len() > 1 && lines[..*at].iter().any(is_as_wide);
+        header.columns.contains(&Column::Id) && !continues_list && !has_number && !is_row()
     };
     candidates
         .filter(is_header)

@@ -41,6 +41,10 @@ pub(crate) struct Device<'a> {
     pub(crate) evidence_time: Cow<'a, str>,
     pub(crate) stamp: Cow<'a, str>,
     pub(crate) revision: Cow<'a, str>,
+    /// The record has `epoch` or `origin`, as Berth's exports do.
+    pub(crate) is_exported: bool,
+    /// The record has `labels`, and not only single labels or tags.
+    pub(crate) lists_labels: bool,
     /// Twin tags, not yet parsed.
     pub(crate) tags: Option<&'a RawValue>,
     pub(crate) is_edge: bool,

@@ -19,6 +19,7 @@ pub(super) enum Column {
     Label(String),
     Stamp,
     Revision,
+    Epoch,
     Origin,
     EvidenceSource,
     EvidenceTime,
@@ -29,7 +30,7 @@ pub(super) enum Column {
     ErrorCode,
     ErrorStatus,
     ErrorMessage,
-    /// Written by `berth export`, or not needed by this command.
+    /// Not needed by this command.
     Unused,
     Unknown,
     Unnamed,
@@ -107,6 +108,7 @@ impl Header {
                 | Column::Unnamed
                 | Column::ErrorMessage
                 | Column::Stamp
+                | Column::Epoch
                 | Column::Revision => {}
                 _ => {
                     if let Some(first) = seen.insert(column, name) {
@@ -194,7 +196,7 @@ fn column(name: &str) -> Column {
         "evidencetime" => Column::EvidenceTime,
         "stamp" => Column::Stamp,
         "revision" => Column::Revision,
-        "epoch" => Column::Unused,
+        "epoch" => Column::Epoch,
         "" => Column::Unnamed,
         _ => Column::Unknown,
     }

@@ -29,7 +29,7 @@ pub(crate) struct ListArgs {
     /// Column names for a table without a header, such as device_id,hub
     #[arg(long, value_name = "NAMES", help_heading = HEADING)]
     pub(super) columns: Option<String>,
-    /// Text encoding, such as windows-1251, of a file without a byte order mark; defaults to UTF-8
+    /// Encoding, such as windows-1251, if not UTF-8 or marked by a BOM
     #[arg(long, value_name = "NAME", value_parser = parse_encoding, help_heading = HEADING)]
     pub(super) encoding: Option<&'static Encoding>,
     /// Accept IDs that look like rounded numbers, such as 3.52099E+14

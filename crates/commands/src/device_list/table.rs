@@ -179,7 +179,8 @@ impl Table {
                 Column::RegistrationId => device.registration_id = text(),
                 Column::Stamp => device.stamp = text(),
                 Column::Revision => device.revision = text(),
-                Column::Origin => device.mapping_origin = text(),
+                Column::Epoch => device.is_exported = true,
+                Column::Origin => (device.mapping_origin, device.is_exported) = (text(), true),
                 Column::EvidenceSource => device.evidence_source = text(),
                 Column::EvidenceTime => device.evidence_time = text(),
                 Column::ModuleId => module_id = text(),
@@ -198,6 +199,7 @@ impl Table {
                         warnings.once("read a list in `labels` as one label; separate labels with `;`");
                     }
                     device.labels.get_or_insert_default().extend(labels);
+                    device.lists_labels = true;
                 }
                 Column::Label(key) => {
                     // No export has this column, and a label value may start with `'` and a space.

@@ -1,22 +1,14 @@
 //! Sums up the node's comparisons of an import, and turns them into warnings.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use berth_client::ApiError;
 use berth_client::v1::{self, ImportLossKind as Kind};
 use berth_core::limits::HUB_DEVICES_MAX;
-use berth_core::{LABELS_MAX, Rejection, counted, pluralize};
+use berth_core::{LABELS_MAX, Rejection, counted};
 use berth_json::azure_advice::STATUS_WARNING;
 
-const DEVICES_LISTED_MAX: usize = 10;
-const NAMES_LISTED_MAX: usize = 20;
-
-#[derive(Default)]
-struct Loss {
-    devices: u64,
-    ids: Vec<String>,
-    names: BTreeSet<String>,
-}
+use super::losses::{self, Loss};
 
 /// The effect of an import on the directory.
 #[derive(Default)]
@@ -55,14 +47,7 @@ impl Comparison {
         for (hub, devices) in &compared.hub_growth {
             *self.growth.entry(hub.clone()).or_default() += devices;
         }
-        for loss in &compared.losses {
-            let total = self.losses.entry(loss.kind()).or_default();
-            total.devices += loss.devices;
-            total.ids.extend(loss.device_ids.iter().take(DEVICES_LISTED_MAX - total.ids.len()).cloned());
-            if total.names.len() < NAMES_LISTED_MAX {
-                total.names.extend(loss.names.iter().cloned());
-            }
-        }
+        losses::add(&mut self.losses, &compared.losses);
     }
 
     /// Describes the losses of the acknowledged chunks.
@@ -80,13 +65,7 @@ impl Comparison {
     }
 
     fn describe(&self, kind: Kind, loss: &Loss) -> Option<String> {
-        let more = if loss.devices > loss.ids.len() as u64 { " and others" } else { "" };
-        let devices = format!("{} (`{}`{more})", counted(loss.devices, "device"), loss.ids.join("`, `"));
-        let names = |noun| {
-            let list = Vec::from_iter(loss.names.iter().map(String::as_str)).join("`, `");
-            let more = if loss.names.len() >= NAMES_LISTED_MAX { " and possibly others" } else { "" };
-            format!("{} `{list}`{more}", pluralize(noun, loss.names.len() as u64))
-        };
+        let (devices, names) = (loss.devices(), |noun| loss.names(noun));
         let effect = match kind {
             // An export that matches no device fills another cluster, or restores this one.
             Kind::Recreated if !self.has_existing_devices => return None,
@@ -141,7 +120,8 @@ impl Comparison {
             Kind::SkippedNoRevision => format!(
                 "skips {devices} without a `revision` in the file; edit an export, or omit --if-exists"
             ),
-            Kind::Unspecified => {
+            Kind::RegistrationReplaced => format!("replaces the registration ID of {devices}"),
+            Kind::Unspecified | Kind::HubReplaced => {
                 format!("has a further effect on {devices}; a newer `berth` can describe it")
             }
         };

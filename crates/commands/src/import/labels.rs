@@ -1,15 +1,19 @@
 //! Labels that an import derives from twin tags and IoT Edge fields.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashSet};
 use std::fmt;
+use std::hash::{BuildHasher, RandomState};
 
 use berth_client::v1;
-use berth_core::{LABELS_MAX, Labels};
+use berth_core::{LABELS_MAX, Labels, counted};
+use berth_proto::convert::PROVENANCE_LABEL;
 use serde_json::Value;
 use serde_json::value::RawValue;
 
 use crate::device_list::{Device, Warnings};
 
+/// The sets that a cluster can store, apart from the empty one.
+const LABEL_SETS_MAX: usize = 65_535;
 const EDGE_LABEL: &str = "iot-edge";
 const CHILD_LABEL: &str = "iot-edge-child";
 const INVALID_TAGS: &str = "the tags have an invalid escape or a number out of range";
@@ -157,6 +161,39 @@ pub(super) fn label_set(
         }
     }
     set
+}
+
+/// Counts the distinct sets of labels in a dry run. The node checks only single chunks, which always fit.
+pub(super) struct LabelSets {
+    hasher: RandomState,
+    seen: HashSet<u64>,
+    warnings: Warnings,
+}
+
+impl LabelSets {
+    pub(super) fn new(warnings: Warnings) -> Self {
+        Self { hasher: RandomState::new(), seen: HashSet::new(), warnings }
+    }
+
+    pub(super) fn count(&mut self, chunk: &v1::ImportChunk) {
+        for set in chunk.rows.iter().filter_map(|row| row.labels.as_ref()) {
+            if self.seen.len() > LABEL_SETS_MAX {
+                return;
+            }
+            let labels =
+                Vec::from_iter(set.labels.iter().filter(|(key, _)| !key.ends_with(PROVENANCE_LABEL)));
+            if !labels.is_empty()
+                && self.seen.insert(self.hasher.hash_one(labels))
+                && self.seen.len() > LABEL_SETS_MAX
+            {
+                self.warnings.always(format!(
+                    "the file has more than {}, so the import would stop midway; remove any label whose value \
+                     differs for each device, such as a serial number",
+                    counted(LABEL_SETS_MAX as u64, "different label set")
+                ));
+            }
+        }
+    }
 }
 
 #[cfg(test)]

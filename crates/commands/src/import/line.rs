@@ -26,6 +26,8 @@ pub(super) struct Converter {
     /// No record has one of the tags, so the others must not replace the stored labels.
     pub(super) lacks_tag: bool,
     pub(super) keeps_labels: bool,
+    /// The revisions decide which rows are skipped.
+    pub(super) needs_revisions: bool,
     /// The hub that the cluster gives to rows without one.
     pub(super) default_hub: Option<String>,
     /// The cluster's hubs by their names in Azure.
@@ -70,7 +72,7 @@ impl Converter {
             text => crate::parse::status(&text[..text.floor_char_boundary(64)])?,
         };
         self.check_stamp(&device);
-        let precondition = self.precondition(&device);
+        let precondition = self.precondition(&device)?;
         // Only a hub knows all tags. Other records without tags leave the labels unchanged.
         let knows_tags = device.tags.is_some() || (device.origin == Origin::Hub && device.is_from_azure);
         let takes_tags = !self.tags.is_empty() && knows_tags;
@@ -111,18 +113,32 @@ impl Converter {
     }
 
     /// Returns the record's revision, which the node compares with that of the mapping.
-    fn precondition(&self, Device { id, revision, .. }: &Device<'_>) -> Option<v1::Precondition> {
-        // A data frame writes `12.0` if the column has an empty cell.
-        let number = revision.strip_suffix(".0").unwrap_or(revision).parse().ok();
-        if number.is_none() && !revision.is_empty() {
-            self.warnings.add("revision", || {
-                format!(
-                    "ignored the revision `{:.32}` of device `{id}`: it is not a whole number",
-                    redact(revision)
-                )
-            });
+    fn precondition(&self, device: &Device<'_>) -> Result<Option<v1::Precondition>, String> {
+        let Device { id, revision, .. } = device;
+        if revision.is_empty() {
+            return Ok(None);
         }
-        Some(v1::Precondition { condition: Some(v1::precondition::Condition::UnchangedSince(number?)) })
+        // A team's own column can have a hardware revision.
+        if !(device.is_exported || device.lists_labels || self.needs_revisions) {
+            self.warnings.once(
+                "ignored `revision`, because the file has no other column of an export; if it comes from `berth export`, \
+                 add --if-exists unchanged, or its rows can reverse newer changes",
+            );
+            return Ok(None);
+        }
+        // A data frame writes `12.0` if the column has an empty cell.
+        if let Ok(number) = revision.strip_suffix(".0").unwrap_or(revision).parse() {
+            return Ok(Some(v1::Precondition {
+                condition: Some(v1::precondition::Condition::UnchangedSince(number)),
+            }));
+        }
+        let problem = format!("the revision `{:.32}` of device `{id}`", redact(revision));
+        let advice = "a spreadsheet rounds long numbers, so export again, and open that column as text";
+        if self.needs_revisions {
+            return Err(format!("{problem} is not a whole number; {advice}"));
+        }
+        self.warnings.add("revision", || format!("ignored {problem}: it is not a whole number; {advice}"));
+        Ok(None)
     }
 
     fn check_stamp(&self, Device { id, hub, stamp, .. }: &Device<'_>) {

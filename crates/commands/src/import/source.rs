@@ -8,7 +8,7 @@ use berth_client::v1;
 
 use super::labels::LabelTag;
 use super::line::{Converter, ImportLine};
-use super::{ImportArgs, tag_scan};
+use super::{IfExists, ImportArgs, tag_scan};
 use crate::device_list::{
     DeviceList, Entry, FileFormat, NumberedLine, Options, Origin, Purpose, Warnings, redact,
 };
@@ -49,6 +49,8 @@ pub(super) struct ImportSource {
     pub(super) position: FilePosition,
     /// Azure wrote the first record, so Azure already agrees with the file.
     pub(super) is_from_azure: bool,
+    /// The first record has the column or field `labels`.
+    pub(super) lists_labels: bool,
     list: DeviceList,
     converter: Converter,
     /// The line of the first entry, which `open` has read but `next_line` has not returned.
@@ -73,7 +75,7 @@ impl ImportSource {
         let mut list = DeviceList::open(Box::new(file), options, warnings.clone()).map_err(failed)?;
         let peeked = list.advance().map_err(failed)?;
         let (mut default_hub, mut peeked_error) = (args.hub.clone(), None);
-        let mut is_from_azure = false;
+        let (mut is_from_azure, mut lists_labels) = (false, false);
         if peeked.is_none() {
             if list.is_blank() && matches!(format, None | Some(FileFormat::Csv)) && tags.is_empty() {
                 return Err(Failure::refused(format!(
@@ -90,7 +92,7 @@ impl ImportSource {
                     "--label-tag needs a hub export or JSON from `az`, but {name} has no twin tags; omit the flag"
                 )));
             }
-            is_from_azure = first.is_from_azure;
+            (is_from_azure, lists_labels) = (first.is_from_azure, first.lists_labels);
             let needs_hub = match first.origin {
                 Origin::Hub => first.hub.is_empty(),
                 Origin::IdList => args.scope.is_none(),
@@ -109,11 +111,13 @@ impl ImportSource {
         Ok(Self {
             position,
             is_from_azure,
+            lists_labels,
             list,
             converter: Converter {
                 tags,
                 lacks_tag: !has_all_tags,
                 keeps_labels: args.keep_labels,
+                needs_revisions: args.if_exists == IfExists::Unchanged,
                 default_hub,
                 warnings: warnings.clone(),
                 ..Converter::default()

@@ -6,6 +6,7 @@ use berth_client::{ApiError, v1};
 use berth_core::Rejection;
 
 use super::chunks::{BadLine, LineTracker};
+use super::refusals::Refusals;
 use crate::present;
 
 /// Maximum number of bad lines in the JSON result. All of them are printed on stderr.
@@ -16,6 +17,7 @@ pub(super) const BAD_LINES_LISTED_MAX: usize = 1_000;
 pub(super) struct ImportState {
     pub(super) bad: Vec<BadLine>,
     pub(super) bad_count: u64,
+    pub(super) refusals: Refusals,
     /// Rows that the cluster rejected without identifying them.
     pub(super) unlisted: u64,
     /// The line that stopped the import.
@@ -32,6 +34,7 @@ impl ImportState {
     pub(super) fn acknowledge(
         &mut self,
         ack: &v1::ImportResponse,
+        compared: Option<&v1::ImportComparison>,
         tracker: &LineTracker,
         continues_on_error: bool,
     ) {
@@ -55,6 +58,7 @@ impl ImportState {
         // A chunk that stopped the import was not written.
         if ack.refused == 0 || continues_on_error {
             self.last_chunk = ack.chunk_no;
+            compared.inspect(|compared| self.refusals.add(compared, &lines));
         }
         self.revision = self.revision.max(present::revision(ack.header.as_ref()));
         self.warnings.clone_from(&ack.warnings);

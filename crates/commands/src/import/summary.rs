@@ -20,6 +20,15 @@ pub struct ImportSummary {
     pub(super) unchanged: u64,
     pub(super) skipped: u64,
     pub bad: u64,
+    /// Valid lines that were left out, because they would lose something.
+    pub(super) refused: u64,
+    pub(super) refused_lines: Vec<u64>,
+    pub(super) refusals: Vec<String>,
+    /// The kinds that would let those lines pass.
+    pub(super) accept: Vec<&'static str>,
+    /// The error for those lines.
+    #[serde(skip)]
+    pub(super) refusal: Option<String>,
     /// Number of devices that left each migration.
     pub(super) left_migrations: BTreeMap<String, u64>,
     /// Lines that were read but not written, because the import stopped.
@@ -55,6 +64,9 @@ impl ImportSummary {
         );
         for line in present::departures(&self.left_migrations, self.dry_run) {
             text += &format!("\n{line}");
+        }
+        if self.refused > 0 {
+            text += &format!("\nRefused {}.", counted(self.refused, "line"));
         }
         if self.passed_over > 0 {
             text += &format!("\nSkipped {} before --from-chunk.", counted(self.passed_over, "line"));

@@ -90,7 +90,7 @@ pub(super) async fn run(client: &Client, args: MembersArgs, screen: &mut Screen)
     let migration = client.migration(request).await?.migration.unwrap_or_default();
     let columns =
         if migration.phase() == v1::MigrationPhase::RollingBack { &ROLLBACK_COLUMNS } else { &COLUMNS };
-    let mut listing = Listing::new(columns, args.limit, screen);
+    let mut listing = Listing::new(columns, args.limit, screen).of_snapshot();
     let mut pages = client.members(v1::ListMembersRequest {
         parent: args.migration.name,
         page_size: listing.page_size(PAGE_SIZE),

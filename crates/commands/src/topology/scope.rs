@@ -17,6 +17,12 @@ use crate::replaced::SetKind;
 use crate::screen::Screen;
 use crate::table::{Column, cell};
 
+const LINKS: SetKind = SetKind {
+    noun: "linked hub",
+    loss: "LINKS_REMOVED",
+    advice: "--linked-hub replaces all links, so repeat it for each hub",
+};
+
 #[derive(Debug, Args)]
 pub struct ScopeFields {
     /// ID scope, such as 0ne00112233
@@ -42,6 +48,21 @@ pub struct ScopeFields {
     read_through: Option<bool>,
     #[command(flatten)]
     write: WriteArgs,
+}
+
+#[derive(Debug, Args)]
+pub struct ScopeUpdate {
+    #[command(flatten)]
+    scope: ScopeFields,
+    /// Let --linked-hub drop stored links: LINKS_REMOVED
+    #[arg(long, value_name = "KIND", value_parser = |text: &str| LINKS.parse_loss(text))]
+    accept: Option<String>,
+}
+
+impl From<ScopeUpdate> for ObjectInput<v1::Scope> {
+    fn from(update: ScopeUpdate) -> Self {
+        update.scope.into()
+    }
 }
 
 impl From<ScopeFields> for ObjectInput<v1::Scope> {
@@ -79,14 +100,11 @@ impl TopologyObject for v1::Scope {
         Column::new("REPAIR", |scope| cell(&scope.repair)),
         Column::new("READ THROUGH", |scope| cell(&scope.read_through)),
     ];
-    const SET: Option<(&'static str, SetKind)> = Some((
-        "linked_hubs",
-        SetKind { noun: "linked hub", advice: "--linked-hub replaces all links, so repeat it for each hub" },
-    ));
+    const SET: Option<(&'static str, SetKind)> = Some(("linked_hubs", LINKS));
 
     type List = ReadArgs;
     type New = ScopeFields;
-    type Fields = ScopeFields;
+    type Fields = ScopeUpdate;
     type Extra = Infallible;
 
     fn members(&self, stored: &Scope) -> [Vec<String>; 2] {
@@ -96,6 +114,10 @@ impl TopologyObject for v1::Scope {
             HubName::parse(name).is_ok_and(|hub| given.iter().any(|other| other.same_hub(&hub)))
         });
         [stored.linked_hubs.clone(), kept]
+    }
+
+    fn may_drop(update: &ScopeUpdate) -> bool {
+        update.accept.is_some()
     }
 
     async fn run_extra(_: &Client, command: Infallible, _: &mut Screen) -> Result<(), Failure> {

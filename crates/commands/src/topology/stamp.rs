@@ -51,6 +51,9 @@ pub struct StampUpdate {
     /// Add each --label to the existing labels instead of replacing them
     #[arg(long, requires = "labels")]
     keep_labels: bool,
+    /// Let --label drop stored labels: LABELS_REMOVED
+    #[arg(long, value_name = "KIND", value_parser = |text: &str| LABELS.parse_loss(text))]
+    accept: Option<String>,
 }
 
 impl From<StampUpdate> for ObjectInput<v1::Stamp> {
@@ -115,6 +118,10 @@ impl TopologyObject for v1::Stamp {
 
     fn members(&self, stored: &Stamp) -> [Vec<String>; 2] {
         [&stored.labels, &self.labels].map(label_members)
+    }
+
+    fn may_drop(update: &StampUpdate) -> bool {
+        update.accept.is_some()
     }
 
     async fn keep_stored(client: &Client, args: &mut UpdateArgs<StampUpdate>) -> Result<(), Failure> {

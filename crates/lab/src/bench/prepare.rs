@@ -2,12 +2,13 @@
 
 use berth_client::{Client, v1};
 use berth_commands::failure::Failure;
-use berth_commands::options::GlobalArgs;
 use berth_commands::progress::Progress;
 use berth_commands::screen::Screen;
 
 pub(super) const HUBS: u64 = 4;
 pub(super) const STAMP: &str = "bench";
+/// The value of `--accept` that lets a benchmark use a cluster with other hubs.
+pub(super) const OTHER_HUBS: &str = "OTHER_HUBS";
 /// Devices created per call.
 const BATCH: u64 = 10_000;
 
@@ -35,21 +36,17 @@ pub(super) async fn topology(client: &Client) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Returns a client of the user's cluster. Warns if that seems to be in use.
-pub(super) async fn connect(common: &GlobalArgs, screen: &mut Screen) -> Result<Client, Failure> {
-    let client = common.client()?;
-    let page = match client.list_hubs(v1::ListHubsRequest::default()).await {
-        Err(error) if error.is_access_denied() => return Ok(client),
-        result => result?,
-    };
-    if let Some(other) = page.hubs.iter().find(|found| (0..HUBS).all(|number| found.name != hub(number))) {
-        screen.print_diagnostic(&format!(
-            "warning: this cluster has other hubs, such as {}. Berth can place real devices on the benchmark's \
-             hubs until you run `berth bench clean`; use a test cluster",
+/// Refuses a cluster that is in use. Berth would place real devices on the benchmark's hubs.
+pub(super) async fn refuse_other_hubs(client: &Client) -> Result<(), Failure> {
+    let page = client.list_hubs(v1::ListHubsRequest::default()).await?;
+    match page.hubs.iter().find(|found| (0..HUBS).all(|number| found.name != hub(number))) {
+        None => Ok(()),
+        Some(other) => Err(Failure::refused(format!(
+            "this cluster has other hubs, such as {}, and Berth could place their devices on the benchmark's hubs; \
+             nothing has changed. Use an empty cluster, or add --accept {OTHER_HUBS}",
             other.name
-        ));
+        ))),
     }
-    Ok(client)
 }
 
 /// Creates the topology and any missing devices numbered below `devices`.

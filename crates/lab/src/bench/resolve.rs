@@ -40,7 +40,7 @@ pub(super) async fn run(
     screen: &mut Screen,
 ) -> Result<u8, Failure> {
     validate_load(CONNECTIONS, args.callers, args.devices, 1)?;
-    let client = prepare::connect(common, screen).await?;
+    let client = common.client()?;
     prepare::devices(&client, args.devices, screen).await?;
     client.discover().await?;
     // The resolver rotates through all nodes, and followers must contact the leader. For a fair comparison,

@@ -417,6 +417,11 @@ pub fn migration_message(topology: &Topology, migration: &Migration) -> v1::Migr
     let disconnect_seconds = nudge_parts(migration.nudge()).2;
     let ramp =
         Ramp { nudge: migration.nudge().filter(|_| disconnect_seconds == 0).cloned(), ..spec.ramp.clone() };
+    let pairs =
+        migration.hub_pairs().filter(|_| spec.population == Population::Listed && !head.phase.is_terminal());
+    let source_hubs = std::collections::BTreeSet::from_iter(
+        pairs.filter_map(|(source, _)| Some(&topology.hub(source)?.name)),
+    );
     let shows_returns = head.phase == Phase::RollingBack
         || head.phase == Phase::RolledBack && (head.confirms_returns || !migration.has_switched_lookups());
     v1::Migration {
@@ -450,6 +455,7 @@ pub fn migration_message(topology: &Topology, migration: &Migration) -> v1::Migr
             .then(|| migration.tally().not_returned() + head.outcomes.stragglers()),
         follows_devices: head.follows_devices,
         disconnect_seconds,
+        source_hubs: source_hubs.into_iter().map(|hub| hub.to_string()).collect(),
         source_cordoned: Some(
             spec.cordons_source && source_state(topology, spec) == Some(PlaceState::Cordoned),
         ),

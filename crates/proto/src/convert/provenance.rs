@@ -5,7 +5,7 @@ use berth_core::{Evidence, Origin, Provenance, Timestamp};
 use super::{evidence_from, origin_from};
 use crate::v1;
 
-const LABEL: &str = "@provenance";
+pub const PROVENANCE_LABEL: &str = "@provenance";
 /// The key in a set that does not replace the device's labels.
 const MERGED_LABEL: &str = "+@provenance";
 
@@ -18,7 +18,7 @@ pub fn attach_provenance(
 ) -> Result<(), String> {
     parse(origin, source, time)?;
     let is_merge = row.labels.as_ref().is_none_or(super::device::is_merge);
-    let key = if is_merge { MERGED_LABEL } else { LABEL };
+    let key = if is_merge { MERGED_LABEL } else { PROVENANCE_LABEL };
     row.labels.get_or_insert_default().labels.insert(key.to_owned(), format!("{origin},{source},{time}"));
     Ok(())
 }
@@ -26,7 +26,9 @@ pub fn attach_provenance(
 /// Removes the reserved label from `row` and parses it.
 pub fn take_provenance(row: &mut v1::DeviceAssignment) -> Result<Option<Provenance>, String> {
     let Some(v1::LabelSet { labels }) = &mut row.labels else { return Ok(None) };
-    let Some((key, text)) = labels.remove_entry(LABEL).or_else(|| labels.remove_entry(MERGED_LABEL)) else {
+    let Some((key, text)) =
+        labels.remove_entry(PROVENANCE_LABEL).or_else(|| labels.remove_entry(MERGED_LABEL))
+    else {
         return Ok(None);
     };
     if key == MERGED_LABEL && labels.is_empty() {

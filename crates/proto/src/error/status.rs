@@ -17,8 +17,27 @@ use super::{ApiError, ERROR_DOMAIN, FieldViolation, rejection};
 use crate::token::ReadToken;
 use crate::v1::{ErrorReason, ItemError};
 
-/// Maximum number of field violations in a status. They must fit in a 16 KiB header list.
-const REPORTED_VIOLATIONS_MAX: usize = 16;
+/// A status travels in headers. nginx takes 4 KiB of those by default, and counts a node that sends more as failed.
+const STATUS_BYTES_MAX: usize = 3_584;
+
+/// How much of an error a status has.
+#[derive(Clone, Copy)]
+struct Detail {
+    violations: usize,
+    /// The bytes of the message, which is sent twice.
+    message: usize,
+    /// The bytes of the message's copy in a standard detail.
+    copy: usize,
+}
+
+const FULL: Detail = Detail { violations: 16, message: 1_000, copy: 1_000 };
+/// A status that is too large gets the first of these that fits.
+const REDUCED: [Detail; 4] = [
+    Detail { violations: 8, message: 1_000, copy: 200 },
+    Detail { violations: 3, message: 1_000, copy: 100 },
+    Detail { violations: 1, message: 400, copy: 100 },
+    Detail { violations: 1, message: 150, copy: 50 },
+];
 
 /// Metadata key of the read token.
 const TOKEN_KEY: &str = "token";
@@ -120,13 +139,23 @@ impl ApiError {
 
     /// Like [`Self::into_status`]. `doubt` is the temporary error that `Follow` returns instead of this one.
     pub fn into_status_with_doubt(self, read_at: Option<ReadToken>, doubt: Option<&Self>) -> Status {
-        let (code, reason) = classify(&self);
-        let message = truncate_message(self.to_string());
+        let mut status = self.to_status(read_at, doubt, FULL);
+        for detail in REDUCED {
+            if encoded_size(&status) > STATUS_BYTES_MAX {
+                status = self.to_status(read_at, doubt, detail);
+            }
+        }
+        status
+    }
+
+    fn to_status(&self, read_at: Option<ReadToken>, doubt: Option<&Self>, detail: Detail) -> Status {
+        let (code, reason) = classify(self);
+        let message = truncate(self.to_string(), detail.message);
         if reason == ErrorReason::Unspecified {
             return Status::new(code, message);
         }
         let mut metadata = ErrorMetadata::default();
-        variants::write(&self, &mut metadata);
+        variants::write(self, &mut metadata);
         let mut entries = metadata.to_map();
         entries.extend(read_at.map(|token| (TOKEN_KEY.to_owned(), token.to_text())));
         if let Some(doubt) = doubt {
@@ -137,7 +166,13 @@ impl ApiError {
             entries.insert(DOUBT_KEY.to_owned(), truncate_text(problem));
         }
         let mut details = ErrorDetails::with_error_info(reason_text(reason), ERROR_DOMAIN, entries);
-        add_standard_details(&mut details, &self, &metadata, &message);
+        add_standard_details(
+            &mut details,
+            self,
+            &metadata,
+            &truncate(message.clone(), detail.copy),
+            detail.violations,
+        );
         if let Some(after) = self.retry_after() {
             details.set_retry_info(Some(after));
         }
@@ -166,9 +201,10 @@ fn add_standard_details(
     error: &ApiError,
     metadata: &ErrorMetadata,
     message: &str,
+    violations_max: usize,
 ) {
     if let ApiError::Invalid(violations) = error {
-        for violation in violations.iter().take(REPORTED_VIOLATIONS_MAX) {
+        for violation in violations.iter().take(violations_max) {
             details.add_bad_request_violation(
                 truncate_text(violation.field.clone()),
                 truncate_text(violation.problem.clone()),
@@ -240,12 +276,15 @@ pub(super) fn parse_reason(text: &str) -> Option<ErrorReason> {
     ErrorReason::from_str_name(&format!("{REASON_PREFIX}{text}"))
 }
 
-/// Maximum length of a status message, which is sent percent-encoded in a header.
-const MESSAGE_BYTES_MAX: usize = 1_000;
+/// The details are sent in Base64, and the message percent-encoded.
+fn encoded_size(status: &Status) -> usize {
+    let escaped = status.message().bytes().filter(|byte| !byte.is_ascii_alphanumeric()).count();
+    status.details().len() * 4 / 3 + status.message().len() + 2 * escaped
+}
 
-fn truncate_message(mut message: String) -> String {
-    if message.len() > MESSAGE_BYTES_MAX {
-        message.truncate(message.floor_char_boundary(MESSAGE_BYTES_MAX));
+fn truncate(mut message: String, bytes_max: usize) -> String {
+    if message.len() > bytes_max {
+        message.truncate(message.floor_char_boundary(bytes_max));
         message.push('…');
     }
     message

@@ -143,6 +143,7 @@ pub(super) fn read(
         | ErrorReason::IssuerUnavailable
         | ErrorReason::HistoryTrimmed
         | ErrorReason::FeatureLevelTooLow
+        | ErrorReason::NoHubs
         | ErrorReason::RiskNotAccepted => {
             let prefix = format!("{}: ", reason_text(reason));
             let message = status.message().strip_prefix(&prefix).unwrap_or(status.message());

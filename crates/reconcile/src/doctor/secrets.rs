@@ -21,7 +21,7 @@ pub fn check(topology: &Topology) -> Vec<Check> {
                 return subject.warning(KIND, &message, &fix(step));
             }
             (ObjectKind::Hub, _) => "correct the hub's `routing` with `berth apply`".to_owned(),
-            (_, "labels") => format!("run `berth stamp update --label KEY=VALUE {operand}`"),
+            (_, "labels") => format!("run `berth stamp update --keep-labels --label KEY=VALUE {operand}`"),
             _ => format!("run `berth {kind} update --{} VALUE {operand}`", field.replace('_', "-")),
         };
         subject.problem(KIND, &message, &fix(correction))

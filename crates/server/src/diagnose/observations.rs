@@ -47,7 +47,10 @@ impl Api {
             let retired = leader.outages.lost_identities.retired_devices();
             response.retired_devices_counted = retired.is_some();
             response.retired_devices = retired.unwrap_or_default();
-            let gaps = sweep_gaps(&leader.term, fresh.snapshot.topology());
+            let topology = fresh.snapshot.topology();
+            response.reads_azure = topology.scopes().any(|scope| scope.has_dps())
+                || topology.hubs().any(|hub| leader.term.azure.has_credential(hub));
+            let gaps = sweep_gaps(&leader.term, topology);
             [gaps, self.migrator.group_warnings().await, other_scopes(&leader.term, &fresh.snapshot)].concat()
         } else {
             let no = parse_migration_name(&name)?;

@@ -18,7 +18,7 @@ use crate::rpc::common::{WriteContext, unexpected_outcome};
 use crate::rpc::names::find_mapping;
 use crate::rpc::{Api, parse_device_id};
 
-const NOT_LOCATED: &str = "the hubs do not show which identity it uses; try again while it is connected, or name its hub with `berth device assign`; if DPS has an outdated record of it, delete that first";
+const NOT_LOCATED: &str = "the hubs do not show which identity it uses; try again while it is connected, or name its hub with `berth device assign ID --hub HUB --mapping-only`; if DPS has an outdated record of it, delete that first";
 
 impl Api {
     pub(crate) async fn apply_resolution(

@@ -142,12 +142,25 @@ fn encode_node(out: &mut DescriptorEncoder<'_>, latest: &Observation) -> fmt::Re
     gauge(out, "disk_needed_bytes", "Free space that this node needs to accept writes.", needed)?;
     let security = latest.nodes.iter().filter(|node| node.is_local).filter_map(|node| node.security.as_ref());
     let certificates = security.flat_map(|security| &security.certificates);
-    let expiries = certificates.map(|certificate| ([("of", &*certificate.kind)], certificate.seconds_left));
+    let expiries =
+        certificates.clone().map(|certificate| ([("of", &*certificate.kind)], certificate.seconds_left));
     gauge(
         out,
         "certificate_expiry_seconds",
         "Time until the TLS certificate expires; negative after that.",
         expiries,
+    )?;
+    let warnings = certificates.map(|certificate| {
+        (
+            [("of", &*certificate.kind)],
+            berth_auth::tls::Validity::warning_seconds(certificate.lifetime_seconds),
+        )
+    });
+    gauge(
+        out,
+        "certificate_warning_seconds",
+        "Time before its expiry from which the certificate is overdue.",
+        warnings,
     )?;
     let mut counts = BTreeMap::<_, i64>::new();
     for condition in &latest.conditions {

@@ -1,6 +1,6 @@
 //! Reports a node's expiring certificates and unusable TLS files.
 
-use berth_auth::tls::Tls;
+use berth_auth::tls::{Tls, Validity};
 use berth_proto::kinds::ConditionKind;
 use berth_proto::v1::{CertificateStatus, Condition, NodeSecurity};
 
@@ -49,7 +49,7 @@ pub(super) fn conditions(node: &str, status: &NodeSecurity) -> Vec<Condition> {
 /// Warns 30 days ahead. Short-lived certificates renew automatically, so they warn only in their last quarter.
 fn expiry(node: &str, of: &str, left: i64, lifetime: i64) -> Option<Condition> {
     let when = match left {
-        _ if left >= (30 * DAY).min(lifetime / 4) => return None,
+        _ if left >= Validity::warning_seconds(lifetime) => return None,
         ..0 => "has expired".to_owned(),
         _ if left < 2 * DAY => format!("expires in {} h {} min", left / 3_600, left / 60 % 60),
         _ => format!("expires in {} days", left / DAY),

@@ -4,6 +4,7 @@
 //! chunks always form a prefix of the import.
 
 mod capacity;
+mod change;
 mod compare;
 mod parse;
 mod replay;
@@ -12,14 +13,15 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use berth_consensus::directory::{FreshSnapshot, data_loss, recorded_outcome};
-use berth_core::{Assign, HubName, Outcome, Rejection, RequestId, Revision, ScopeName};
+use berth_core::{Assign, HubName, Outcome, Precondition, Rejection, RequestId, Revision, ScopeName};
 use berth_edge::audit;
 use berth_edge::listener::{DecodePermit, StreamActivity};
 use berth_proto::convert::warning_message;
 use berth_proto::error::ApiError;
 use berth_proto::v1::import_request::Message;
 use berth_proto::v1::{
-    IfExists, ImportAndCompareRequest, ImportAndCompareResponse, ImportRequest, ImportResponse, RowError,
+    IfExists, ImportAndCompareRequest, ImportAndCompareResponse, ImportRefusals, ImportRequest,
+    ImportResponse, RowError,
 };
 use berth_store::machine::Snapshot;
 use futures_util::stream::BoxStream;
@@ -52,7 +54,7 @@ const START_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub type ImportStream = BoxStream<'static, Result<ImportResponse, Status>>;
 
-type Requests = BoxStream<'static, Result<(ImportRequest, Mode), Status>>;
+type Requests = BoxStream<'static, Result<(ImportRequest, Mode, Option<ImportRefusals>), Status>>;
 type Responses = BoxStream<'static, Result<ImportAndCompareResponse, Status>>;
 
 /// Whether an import compares its rows with their mappings.
@@ -74,6 +76,7 @@ struct ImportOptions {
     continue_on_error: bool,
     if_exists: IfExists,
     mode: Mode,
+    refusals: Option<ImportRefusals>,
     default_hub: Option<HubName>,
     default_scope: Option<ScopeName>,
 }
@@ -89,6 +92,8 @@ struct ParsedChunk {
 struct ParsedRow {
     number: u32,
     assign: Assign,
+    /// The caller's precondition. A comparison can give `assign` a stricter one.
+    requested: Precondition,
     /// The revision that the mapping had in an export.
     revision: Option<Revision>,
     /// False if the row takes the default hub.
@@ -110,7 +115,7 @@ impl Api {
     ) -> Result<Response<Responses>, Status> {
         let unpack = |message: ImportAndCompareRequest| {
             let mode = if message.skip_outdated { Mode::SkipOutdated } else { Mode::Compare };
-            (message.request.unwrap_or_default(), mode)
+            (message.request.unwrap_or_default(), mode, message.refusals)
         };
         self.start_import(request.map(|messages| messages.map_ok(unpack).boxed())).await.map(Response::new)
     }
@@ -121,7 +126,7 @@ impl Api {
         &self,
         request: Request<Streaming<ImportRequest>>,
     ) -> Result<ImportStream, Status> {
-        let request = request.map(|messages| messages.map_ok(|message| (message, Mode::Plain)).boxed());
+        let request = request.map(|messages| messages.map_ok(|message| (message, Mode::Plain, None)).boxed());
         Ok(self.start_import(request).await?.map_ok(|ack| ack.response.unwrap_or_default()).boxed())
     }
 
@@ -135,8 +140,8 @@ impl Api {
             waiting_for: "waiting for the first message of the import".to_owned(),
         })?;
         let options = match first? {
-            Some((ImportRequest { message: Some(Message::Start(start)) }, mode)) => {
-                ImportOptions { mode, ..ImportOptions::from_start(actor, &start)? }
+            Some((ImportRequest { message: Some(Message::Start(start)) }, mode, refusals)) => {
+                ImportOptions { mode, refusals, ..ImportOptions::from_start(actor, &start)? }
             }
             _ => {
                 return Err(ApiError::invalid(
@@ -209,8 +214,8 @@ impl Api {
             if let Some(before) = &before {
                 comparison.is_repeated =
                     !options.validate_only && recorded_outcome(before, request_id)?.is_some();
-                if options.mode == Mode::SkipOutdated && !comparison.is_repeated {
-                    comparison.skip_outdated(before, &mut rows, &mut response)?;
+                if !comparison.is_repeated {
+                    comparison.leave_out(options, before, &mut rows, &mut response)?;
                 }
             }
             if rows.is_empty() {
@@ -233,7 +238,7 @@ impl Api {
                     comparison.is_repeated = true;
                     let skipped = response.skipped + response.unchanged;
                     let attempt = replay::ChunkAttempt { rows, refused, malformed, skipped };
-                    let replayed = self.replay_response(options, no, attempt).await?;
+                    let replayed = self.replay_response(options, no, attempt, comparison).await?;
                     return replayed.ok_or_else(|| reused.into());
                 }
                 Err(rejection) => {
@@ -370,8 +375,11 @@ fn remove_rejected(
             Some(
                 Rejection::DeviceExists { .. }
                 | Rejection::DeviceUnknown { .. }
-                | Rejection::EtagMismatch { .. },
-            ) if options.mode == Mode::SkipOutdated => remaining.push(row),
+                | Rejection::EtagMismatch { .. }
+                | Rejection::EpochMismatch { .. },
+            ) if options.mode == Mode::SkipOutdated || row.assign.precondition != row.requested => {
+                remaining.push(row)
+            }
             Some(rejection) => refused.push(RefusedRow {
                 number: row.number,
                 device: row.assign.device.to_string(),

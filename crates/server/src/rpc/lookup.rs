@@ -116,6 +116,9 @@ impl Api {
         let find = |snapshot: &Snapshot| {
             let topology = snapshot.topology();
             let found = topology.route(&key).and_then(|route| Some((route, topology.stamp(route.stamp)?)));
+            if topology.stamps().next().is_none() {
+                names::check_has_had_hub(snapshot)?;
+            }
             let (route, stamp) =
                 found.ok_or_else(|| names::unknown_caseless(ObjectKind::Route, &request.key))?;
             Ok(LookupRouteResponse {
@@ -173,7 +176,11 @@ impl Api {
         };
         let consistency = Consistency::from_message(request.consistency.as_ref())?;
         let kind = parse_kind(request.kind)?;
-        let (mut fresh, mut entry) = self.directory.find(consistency, |snapshot| key.find(snapshot)).await?;
+        let find = |snapshot: &Snapshot| match key.find(snapshot) {
+            Ok(entry) if entry.mapping.is_some() => Ok(entry),
+            unknown => names::check_has_had_hub(snapshot).and(unknown),
+        };
+        let (mut fresh, mut entry) = self.directory.find(consistency, find).await?;
         let is_confirmed = consistency == Consistency::Linearizable;
         let mut doubt = None;
         if is_confirmed && names::negative(entry.mapping.as_ref()).is_some() {

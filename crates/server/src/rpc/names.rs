@@ -9,8 +9,9 @@ use berth_core::{
     StampNo, Status,
 };
 use berth_proto::error::ApiError;
-use berth_proto::v1::{NegativeKind, RegistrationRef};
+use berth_proto::v1::{ErrorReason, NegativeKind, RegistrationRef};
 use berth_store::machine::Snapshot;
+use tonic::Code;
 
 /// Short, because the next import can add or assign the device.
 const ABSENT_TTL: Duration = Duration::from_secs(5);
@@ -94,6 +95,16 @@ fn ambiguous(snapshot: &Snapshot, id: &RegistrationId, scopes: impl Iterator<Ite
     let mut scopes: Vec<String> = scopes.filter_map(name).collect();
     scopes.sort();
     ApiError::RegistrationAmbiguous { registration: id.to_string(), scopes }
+}
+
+/// Fails instead of an answer that a device is unknown, which apps would take as final after the loss of all volumes.
+pub(super) fn check_has_had_hub(snapshot: &Snapshot) -> Result<(), ApiError> {
+    if snapshot.topology().has_had_hub() {
+        return Ok(());
+    }
+    let problem = "this cluster has never had a hub, so it knows no device; if it is new, run `berth apply`, and if its \
+                   nodes have lost their data, restore a backup";
+    Err(ApiError::with_reason(Code::Unavailable, ErrorReason::NoHubs, problem))
 }
 
 /// If the device has no usable hub, returns the reason and how long a client may cache it.

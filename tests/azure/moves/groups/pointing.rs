@@ -97,7 +97,10 @@ async fn service_name_in_the_topology_stands_for_the_classic_link() {
     let links = [A, classic, &classic.replacen('.', ".device.", 1)].map(|name| json!({ "name": name }));
     let bed = with_open_group(json!({ "iotHubs": links })).await;
     bed.berth(&format!("hub create {} --stamp s", classic.replacen('.', ".service.", 1))).await;
-    bed.berth(&format!("scope update {SCOPE} --linked-hub {A} --linked-hub {classic}")).await;
+    bed.berth(&format!(
+        "scope update {SCOPE} --linked-hub {A} --linked-hub {classic} --accept LINKS_REMOVED"
+    ))
+    .await;
     assert_ends_with_command(&bed.berth(&format!("migrate plan --from {A} --to {classic}")).await, classic);
     bed.stop().await;
 }
@@ -226,7 +229,7 @@ async fn with_third_hub() -> AzureBed {
 #[tokio::test]
 async fn rollback_keeps_the_command_for_a_member_that_dps_had_at_a_third_hub() {
     let bed = with_third_hub().await;
-    bed.berth(&format!("device assign unit-000000 --hub {C}")).await;
+    bed.berth(&format!("device assign unit-000000 --hub {C} --mapping-only")).await;
     bed.berth(&format!("migrate create --from {C} --to {B} --automatic")).await;
     bed.point_at(B).await;
     bed.await_instructed(1).await;
@@ -243,7 +246,7 @@ async fn rollback_points_no_group_whose_device_has_left_the_migration() {
     let bed = with_third_hub().await;
     bed.seed("own-", C, 1).await;
     bed.finish_sweep().await;
-    bed.berth(&format!("device assign unit-000000 --hub {C}")).await;
+    bed.berth(&format!("device assign unit-000000 --hub {C} --mapping-only")).await;
     let created = bed.berth(&format!("migrate create --from {C} --to {B} --automatic")).await;
     assert_ends_with_command(&created, B);
     bed.await_instructed(1).await;

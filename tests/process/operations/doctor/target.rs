@@ -177,7 +177,7 @@ async fn unreachable_target_is_a_problem_without_its_source() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn scope_of_the_source_must_link_the_target() {
     let (azure, cluster) = start(1, &[]).await;
-    change(&cluster, &format!("scope update 0ne00000001 --linked-hub {}", hub("old")));
+    change(&cluster, &format!("scope update 0ne00000001 --linked-hub {} --accept LINKS_REMOVED", hub("old")));
     azure.set_properties(&dps(1), json!({ "iotHubs": [{ "name": hub("old") }] })).await;
     expect_result(&cluster, "PROBLEM", "LINK_MISSING_IN_DPS").await;
 }
@@ -204,7 +204,10 @@ async fn empty_list_of_links_is_unknown() {
 /// Starts with a DPS instance that is in a namespace, and lists only `old`. The scope links `linked` too.
 async fn start_in_namespace(linked: &str) -> (Subscription, Cluster) {
     let (azure, cluster) = start(1, &[]).await;
-    change(&cluster, &format!("scope update 0ne00000001 --linked-hub old --linked-hub {linked}"));
+    change(
+        &cluster,
+        &format!("scope update 0ne00000001 --linked-hub old --linked-hub {linked} --accept LINKS_REMOVED"),
+    );
     let properties =
         json!({ "iotHubs": [{ "name": hub("old") }], "deviceRegistryNamespaces": [{ "resourceId": "/ns" }] });
     azure.set_properties(&dps(1), properties).await;
@@ -380,7 +383,10 @@ async fn national_move_keeps_the_device_host() {
     let [east, west] = ["east", "west"].map(|name| format!("{name}.service.azure-devices.us"));
     change(&cluster, &format!("hub create {east} --stamp s"));
     change(&cluster, &format!("hub create {west} --stamp s"));
-    change(&cluster, &format!("scope update 0ne00000001 --linked-hub {east} --linked-hub {west}"));
+    change(
+        &cluster,
+        &format!("scope update 0ne00000001 --linked-hub {east} --linked-hub {west} --accept LINKS_REMOVED"),
+    );
     change(&cluster, &format!("device assign d --hub {east}"));
     for (target, kind) in [(Some("west.azure-devices.us"), "DEVICE_ACCESS"), (None, "LINK_MISSING_IN_DPS")] {
         let links =
@@ -401,7 +407,7 @@ async fn doctor_warns_of_an_enrolled_hub_that_neither_side_links() {
     let seed = json!({ "command": "seed", "dps": dps(1), "hub": "new.device.azure-devices.net", "prefix": "d-", "count": 1 });
     azure.control(seed).await;
     azure.set_properties(&dps(1), json!({ "iotHubs": [{ "name": hub("old") }] })).await;
-    change(&cluster, &format!("scope update 0ne00000001 --linked-hub {}", hub("old")));
+    change(&cluster, &format!("scope update 0ne00000001 --linked-hub {} --accept LINKS_REMOVED", hub("old")));
     let report = Report::run(&cluster, "60s");
     let found = Vec::from_iter(
         report.checks.iter().filter(|check| check["kind"].as_str().unwrap().starts_with("LINK")),

@@ -410,3 +410,12 @@ fn message_does_not_decide_the_reason() {
     let error = ApiError::from(Status::unavailable("ISSUER_UNAVAILABLE: from a proxy"));
     assert_eq!(error.reason(), "UNSPECIFIED");
 }
+
+#[test]
+fn largest_status_fits_the_headers_that_nginx_accepts() {
+    let violation =
+        berth_proto::error::FieldViolation { field: "f".repeat(300), problem: "é `x` ".repeat(300) };
+    let response = ApiError::Invalid(vec![violation; 50]).into_status(None).into_http::<()>();
+    let bytes: usize = response.headers().iter().map(|(name, value)| name.as_str().len() + value.len()).sum();
+    assert!(bytes < 4_096, "{bytes}");
+}

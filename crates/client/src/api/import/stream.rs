@@ -26,15 +26,14 @@ impl ImportState {
         queue: mpsc::Receiver<v1::ImportRequest>,
     ) -> Opened {
         let requests = ReceiverStream::new(queue);
-        if !self.compares {
+        let Some(options) = self.comparison.clone() else {
             let mut service =
                 DeviceServiceClient::new(node.channel()).max_encoding_message_size(CHUNK_BYTES_MAX);
             let opened = service.import(client.request_with_actor(requests)).await?;
             return Ok(opened.map(|acks| acks.map_ok(|ack| (ack, None)).boxed()));
-        }
-        let skip_outdated = self.skip_outdated;
+        };
         let requests = requests
-            .map(move |request| v1::ImportAndCompareRequest { request: Some(request), skip_outdated });
+            .map(move |request| v1::ImportAndCompareRequest { request: Some(request), ..options.clone() });
         let mut service = ImportServiceClient::new(node.channel()).max_encoding_message_size(CHUNK_BYTES_MAX);
         let opened = service.import_and_compare(client.request_with_actor(requests)).await?;
         Ok(opened.map(|acks| acks.map_ok(|ack| (ack.response.unwrap_or_default(), ack.comparison)).boxed()))

@@ -181,3 +181,11 @@ async fn write_in_flight_survives_a_change_of_address() {
     assert!(!nodes[1].calls().is_empty());
     assert!(!nodes[1].calls().contains(&nodes[0].calls()[0]), "the write was repeated");
 }
+
+#[test]
+fn error_page_of_a_proxy_is_a_temporary_error() {
+    let page = http::Response::builder().status(502).header("content-type", "text/html");
+    let response = super::explain_error_page(page.body(tonic::body::Body::empty()).unwrap());
+    let status = tonic::Status::from_header_map(response.headers()).unwrap();
+    assert!(status.code() == tonic::Code::Unavailable && status.message().contains("HTTP 502"), "{status}");
+}

@@ -1,49 +1,68 @@
-//! Compares the rows of a chunk with their mappings, to report what the import overwrites.
-//!
-//! The comparison reads the state before the write, so it can miss a concurrent change. Preconditions cannot.
+//! Compares the rows of a chunk with their mappings. It leaves out the outdated and the refused ones, and reports what
+//! the others overwrite.
 
 use std::collections::BTreeMap;
 
-use berth_consensus::directory::data_loss;
-use berth_core::{
-    Assign, HubNo, LABELS_MAX, Labels, Mapping, Precondition, Registration, Status, check_precondition,
-    resolve_status,
-};
+use berth_core::{HubNo, Mapping, Precondition, Status, check_precondition};
 use berth_proto::error::ApiError;
 use berth_proto::v1::{
-    ImportAndCompareResponse, ImportComparison, ImportLoss, ImportLossKind as Kind, ImportResponse,
+    ImportAndCompareResponse, ImportComparison, ImportLoss, ImportLossKind as Kind, ImportRefusals,
+    ImportResponse,
 };
 use berth_store::machine::Snapshot;
 
-use super::ParsedRow;
+use super::change::{Change, read_mappings, requested_hub};
+use super::{ImportOptions, Mode, ParsedRow};
 
 const DEVICES_LISTED_MAX: usize = 10;
 const NAMES_LISTED_MAX: usize = 20;
 
 #[derive(Default)]
 pub(super) struct Comparison {
-    losses: BTreeMap<Kind, ImportLoss>,
+    losses: Losses,
+    refusals: Losses,
+    refused_rows: Vec<u32>,
     hub_growth: BTreeMap<String, i64>,
     /// An earlier attempt wrote the chunk.
     pub(super) is_repeated: bool,
 }
 
+#[derive(Default)]
+struct Losses(BTreeMap<Kind, ImportLoss>);
+
 impl Comparison {
-    /// Removes the rows whose precondition fails, and counts them in `response`.
-    pub(super) fn skip_outdated(
+    /// Removes the rows that `options` skip or refuse. Each other row fails if its device changes before the write.
+    pub(super) fn leave_out(
         &mut self,
+        options: &ImportOptions,
         snapshot: &Snapshot,
         rows: &mut Vec<ParsedRow>,
         response: &mut ImportResponse,
     ) -> Result<(), ApiError> {
+        let skips_outdated = options.mode == Mode::SkipOutdated;
+        if !skips_outdated && options.refusals.is_none() {
+            return Ok(());
+        }
         let mappings = read_mappings(snapshot, rows)?;
+        // An export that matches no device fills another cluster, or repeats a first load that was interrupted.
+        let has_existing = mappings.iter().any(Option::is_some);
         for (mut row, current) in std::mem::take(rows).into_iter().zip(&mappings) {
-            let change = current.as_ref().map(|current| Change::new(snapshot, &row.assign, current));
-            if check_precondition(&row.assign.device, row.assign.precondition, current.as_ref()).is_ok() {
-                // `UnchangedSince` would let the row replace the scope. Without it, the row is rejected as usual.
-                if let Some(change) = change.filter(|change| change.replaces_scope) {
-                    row.assign.precondition = Precondition::Epoch(change.current.epoch);
+            let change = current.as_ref().map(|current| Change::new(snapshot, &row, current));
+            if check_precondition(&row.assign.device, row.requested, current.as_ref()).is_ok() {
+                if options
+                    .refusals
+                    .as_ref()
+                    .is_some_and(|refusals| self.refuse(&row, change.as_ref(), refusals, has_existing))
+                {
+                    continue;
                 }
+                (row.assign.precondition, row.assign.origin) = match change {
+                    Some(change) => (change.guard(), change.origin()),
+                    None => (Precondition::Absent, row.assign.origin),
+                };
+                rows.push(row);
+            } else if !skips_outdated {
+                row.assign.precondition = row.requested;
                 rows.push(row);
             } else if change.is_some_and(|change| change.is_empty) {
                 response.unchanged += 1;
@@ -51,10 +70,38 @@ impl Comparison {
                 response.skipped += 1;
                 let kind =
                     if row.revision.is_some() { Kind::SkippedOutdated } else { Kind::SkippedNoRevision };
-                self.add(kind, &row, &[]);
+                self.losses.add(kind, &row, &[]);
             }
         }
         Ok(())
+    }
+
+    /// Returns true if the row has a loss that `refusals` do not accept.
+    fn refuse(
+        &mut self,
+        row: &ParsedRow,
+        change: Option<&Change<'_>>,
+        refusals: &ImportRefusals,
+        has_existing: bool,
+    ) -> bool {
+        let mut losses = Vec::new();
+        if let Some(change) = change {
+            losses.extend(
+                change.losses().into_iter().filter(|(kind, _)| change.is_refused_for(*kind, refusals)),
+            );
+        } else if row.revision.is_some() && has_existing && !refusals.accept.contains(&Kind::Recreated.into())
+        {
+            losses.push((Kind::Recreated, Vec::new()));
+        }
+        for (kind, names) in &losses {
+            self.refusals.add(*kind, row, names);
+        }
+        self.refused_rows.extend((!losses.is_empty()).then_some(row.number));
+        !losses.is_empty()
+    }
+
+    pub(super) fn refused_count(&self) -> u64 {
+        self.refused_rows.len() as u64
     }
 
     /// Records the losses of an accepted batch. It reads no mapping if the counts show that all are new or unchanged.
@@ -81,66 +128,24 @@ impl Comparison {
                 self.grow(before, current.and_then(|current| current.hub), -1);
             }
             if current.is_none() && assign.hub.is_none() {
-                self.add(Kind::WithoutHub, row, &[]);
+                self.losses.add(Kind::WithoutHub, row, &[]);
             }
             if let Some(current) = current {
-                self.add_change(before, row, &Change::new(before, assign, current));
+                self.add_change(before, row, current);
             } else if row.revision.is_some() || assign.provenance.is_some() {
-                self.add(Kind::Recreated, row, &[]);
+                self.losses.add(Kind::Recreated, row, &[]);
             } else if assign.scope.is_some() && assign.status == Some(Status::Disabled) {
-                self.add(Kind::StatusInScope, row, &[]);
+                self.losses.add(Kind::StatusInScope, row, &[]);
             }
         }
         Ok(())
     }
 
-    fn add_change(&mut self, snapshot: &Snapshot, row: &ParsedRow, change: &Change<'_>) {
-        let Change { current, hub, status, is_empty: false, .. } = *change else { return };
-        let has_scope = current.scope.is_some() || row.assign.scope.is_some();
-        if row.revision.is_some_and(|revision| current.revision > revision) {
-            self.add(Kind::Outdated, row, &[]);
-        }
-        if status != current.status {
-            if current.status == Status::Disabled {
-                self.add(Kind::Enabled, row, &[]);
-            }
-            if has_scope && (current.hub.is_some() || status == Status::Disabled) {
-                self.add(Kind::StatusInScope, row, &[]);
-            }
-        }
-        if hub != current.hub
-            && let Some(from) = current.hub.and_then(|no| snapshot.topology().hub(no))
-        {
-            if !row.names_hub {
-                self.add(Kind::Displaced, row, &[from.name.as_str()]);
-            } else if !has_scope {
-                self.add(Kind::HubWithoutScope, row, &[from.name.as_str()]);
-            }
-            if has_scope {
-                self.add(Kind::HubInScope, row, &[]);
-            }
-        }
-        let (Some(stored), Some(given)) = (snapshot.labels(current.labels), &row.assign.labels) else {
-            return;
-        };
-        let others = keys(stored, |key, _| given.get(key).is_none());
-        if !row.assign.merge_labels && !others.is_empty() {
-            self.add(Kind::LabelsRemoved, row, &others);
-        } else if given.len() + others.len() > LABELS_MAX {
-            self.add(Kind::LabelsOmitted, row, &keys(given, |key, value| stored.get(key) != Some(value)));
-        }
-    }
-
-    fn add(&mut self, kind: Kind, row: &ParsedRow, names: &[&str]) {
-        let loss = self.losses.entry(kind).or_default();
-        loss.set_kind(kind);
-        loss.devices += 1;
-        if loss.device_ids.len() < DEVICES_LISTED_MAX {
-            loss.device_ids.push(row.assign.device.to_string());
-        }
-        for &name in names {
-            if loss.names.len() < NAMES_LISTED_MAX && !loss.names.iter().any(|known| known == name) {
-                loss.names.push(name.to_owned());
+    fn add_change(&mut self, snapshot: &Snapshot, row: &ParsedRow, current: &Mapping) {
+        for (kind, names) in Change::new(snapshot, row, current).losses() {
+            // Each change of hub also has one of the other kinds.
+            if kind != Kind::HubReplaced {
+                self.losses.add(kind, row, &names);
             }
         }
     }
@@ -153,7 +158,9 @@ impl Comparison {
 
     pub(super) fn attach_to(self, response: ImportResponse) -> ImportAndCompareResponse {
         let comparison = ImportComparison {
-            losses: self.losses.into_values().collect(),
+            losses: self.losses.0.into_values().collect(),
+            refusals: self.refusals.0.into_values().collect(),
+            refused_rows: self.refused_rows,
             hub_growth: self.hub_growth,
             repeated: self.is_repeated,
         };
@@ -161,45 +168,18 @@ impl Comparison {
     }
 }
 
-/// The change that a row makes to an existing device.
-struct Change<'a> {
-    current: &'a Mapping,
-    hub: Option<HubNo>,
-    status: Status,
-    replaces_scope: bool,
-    /// The device already matches the row.
-    is_empty: bool,
-}
-
-impl<'a> Change<'a> {
-    fn new(snapshot: &Snapshot, assign: &Assign, current: &'a Mapping) -> Self {
-        let hub = if assign.hub.is_some() { requested_hub(snapshot, assign) } else { current.hub };
-        let status = resolve_status(assign.status, Some(current), hub);
-        let scope = || Some(&snapshot.topology().scope(current.scope?)?.name);
-        let keeps_scope = assign.scope.is_none() || assign.scope.as_ref() == scope();
-        let keeps_labels = assign.labels.as_ref().is_none_or(|given| match snapshot.labels(current.labels) {
-            Some(stored) if assign.merge_labels => stored.contains_all(given),
-            Some(stored) => stored == given,
-            None => given.is_empty(),
-        });
-        let is_registered = |id| Registration::new(&assign.device, id) == current.registration;
-        let keeps_identity = keeps_scope && assign.registration.as_ref().is_none_or(is_registered);
-        let is_empty = hub == current.hub && status == current.status && keeps_labels && keeps_identity;
-        Self { current, hub, status, replaces_scope: !keeps_scope && current.scope.is_some(), is_empty }
+impl Losses {
+    fn add(&mut self, kind: Kind, row: &ParsedRow, names: &[&str]) {
+        let loss = self.0.entry(kind).or_default();
+        loss.set_kind(kind);
+        loss.devices += 1;
+        if loss.device_ids.len() < DEVICES_LISTED_MAX {
+            loss.device_ids.push(row.assign.device.to_string());
+        }
+        for &name in names {
+            if loss.names.len() < NAMES_LISTED_MAX && !loss.names.iter().any(|known| known == name) {
+                loss.names.push(name.to_owned());
+            }
+        }
     }
-}
-
-fn read_mappings(snapshot: &Snapshot, rows: &[ParsedRow]) -> Result<Vec<Option<Mapping>>, ApiError> {
-    let mut mappings = Vec::with_capacity(rows.len());
-    let ids = rows.iter().map(|row| (&row.assign.device).into());
-    snapshot.devices(ids, |mapping| mappings.push(mapping.cloned())).map_err(|damage| data_loss(&damage))?;
-    Ok(mappings)
-}
-
-fn requested_hub(snapshot: &Snapshot, assign: &Assign) -> Option<HubNo> {
-    Some(snapshot.topology().resolve_hub(assign.hub.as_ref()?)?.no)
-}
-
-fn keys(labels: &Labels, select: impl Fn(&str, &str) -> bool) -> Vec<&str> {
-    labels.iter().filter(|(key, value)| select(key, value)).map(|(key, _)| key).collect()
 }

@@ -43,6 +43,7 @@ impl ImportOptions {
             continue_on_error: on_error == Some(OnError::Continue),
             if_exists: if_exists.unwrap_or_default(),
             mode: Mode::Plain,
+            refusals: None,
             default_hub,
             default_scope,
         })
@@ -99,7 +100,8 @@ impl ImportOptions {
                     if require_absent && assign.precondition == Precondition::None {
                         assign.precondition = Precondition::Absent;
                     }
-                    parsed.rows.push(ParsedRow { number, assign, revision, names_hub: !row.hub.is_empty() });
+                    let (requested, names_hub) = (assign.precondition, !row.hub.is_empty());
+                    parsed.rows.push(ParsedRow { number, assign, requested, revision, names_hub });
                 }
                 (_, error) => {
                     let device = row.device_id.chars().take(128).collect();
@@ -138,7 +140,14 @@ impl ImportOptions {
                     if require_absent {
                         assign.precondition = Precondition::Absent;
                     }
-                    parsed.rows.push(ParsedRow { number, assign, revision: None, names_hub: false });
+                    let requested = assign.precondition;
+                    parsed.rows.push(ParsedRow {
+                        number,
+                        assign,
+                        requested,
+                        revision: None,
+                        names_hub: false,
+                    });
                 }
                 (_, error) => {
                     let error =
@@ -160,7 +169,7 @@ pub(super) async fn read_chunks(
     loop {
         let parsed = match messages.try_next().await {
             Ok(None) => return,
-            Ok(Some((ImportRequest { message: Some(Message::Chunk(chunk)) }, _))) => {
+            Ok(Some((ImportRequest { message: Some(Message::Chunk(chunk)) }, ..))) => {
                 movement.record_request();
                 let next_no = chunk.chunk_no.checked_add(1);
                 let parsed = options

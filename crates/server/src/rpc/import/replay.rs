@@ -1,10 +1,13 @@
 //! Reconstructs the acknowledgement of a chunk that the client resends after it was written.
 
 use berth_consensus::directory::{data_loss, recorded_outcome};
-use berth_core::DeviceId;
+use berth_core::{DeviceId, Mapping, Revision};
 use berth_proto::error::ApiError;
 use berth_proto::v1::{IfExists, ImportResponse};
+use berth_store::machine::Snapshot;
 
+use super::change::{Change, read_mappings};
+use super::compare::Comparison;
 use super::{
     ImportOptions, Mode, ParsedRow, RefusedRow, chunk_request_id, copy_counts, remove_rejected, row_errors,
 };
@@ -36,6 +39,7 @@ impl Api {
         options: &ImportOptions,
         chunk_no: u64,
         attempt: ChunkAttempt,
+        comparison: &mut Comparison,
     ) -> Result<Option<ImportResponse>, ApiError> {
         let ChunkAttempt { mut rows, mut refused, malformed, skipped } = attempt;
         let skips_existing = options.if_exists == IfExists::Skip;
@@ -59,14 +63,16 @@ impl Api {
         if let Err(rejection) = decision {
             remove_rejected(options, &fresh.snapshot, rejection, &mut rows, &mut refused)?;
         }
-        if options.mode == Mode::SkipOutdated {
-            // Each omitted row was outdated, unless it is rejected for another reason.
+        if options.mode == Mode::SkipOutdated || options.refusals.is_some() {
+            // Each omitted row was outdated or refused, unless it is rejected for another reason.
             let rejected = if options.continue_on_error { refused.len() - malformed } else { 0 };
             existed = omitted.saturating_sub(rejected as u64);
         }
         let existed = existed.min(omitted);
         let originally_refused = omitted - existed;
-        if omitted == 0 || originally_refused > 0 && !options.continue_on_error {
+        // The first attempt has guarded its rows, so its payload differs even if it omitted none.
+        let is_whole = options.refusals.is_some() && were_written(&fresh.snapshot, &rows, revision)?;
+        if (omitted == 0 && !is_whole) || originally_refused > 0 && !options.continue_on_error {
             return Ok(None);
         }
         let mut are_same_rows = (refused.len() - malformed) as u64 == originally_refused;
@@ -79,8 +85,23 @@ impl Api {
             refused.truncate(malformed);
         }
         (response.skipped, response.refused) = (existed, malformed as u64 + originally_refused);
+        if existed > 0 && options.refusals.is_some() {
+            // The first acknowledgement may be lost, and a refusal must not pass for a skip.
+            comparison.leave_out(options, &fresh.snapshot, &mut rows, &mut ImportResponse::default())?;
+            response.skipped = existed.saturating_sub(comparison.refused_count());
+        }
         refused.sort_by_key(|row| row.number);
         response.errors = row_errors(refused);
         Ok(Some(response))
     }
+}
+
+/// Returns false if a row differs from a device that has not changed since the chunk's `revision`.
+fn were_written(snapshot: &Snapshot, rows: &[ParsedRow], revision: Revision) -> Result<bool, ApiError> {
+    let is_written = |(row, current): (&ParsedRow, Option<Mapping>)| {
+        current.is_none_or(|current| {
+            current.revision > revision || Change::new(snapshot, row, &current).is_empty
+        })
+    };
+    Ok(rows.iter().zip(read_mappings(snapshot, rows)?).all(is_written))
 }

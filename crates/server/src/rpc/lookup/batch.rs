@@ -40,6 +40,9 @@ impl Api {
                 tokio::task::yield_now().await;
             }
         }
+        if batch.response.epochs.contains(&0) {
+            names::check_has_had_hub(&fresh.snapshot)?;
+        }
         self.count_batch(&batch.response);
         if call_log::is_enabled() {
             log_items(&ids, &batch.response).await;
