@@ -674,6 +674,98 @@ for (const javaScriptEnabled of [true, false]) {
   });
 }
 
+test('a plan survives new devices, but no change of its listed members', async (t) => {
+  const small = new Cluster();
+  t.after(() => small.stop());
+  await small.startFleet({ nodes: 1, devices: 4 });
+  const home = `http://${small.address(0)}/console/`;
+  await small.berth(`migrate create ${meter(0)} --to ${HUBS.other}`);
+  const page = await open(t, '', `${home}new-migration?device_ids=${meter(0)}+${meter(1)}&to=hub:${HUBS.prod}&nudge=again&disconnect=60s`);
+  await click(page, 'Show the plan');
+  await sees(page, 'cannot be combined with another nudge');
+  await page.getByLabel('Nudge method').fill('');
+  await click(page, 'Show the plan');
+  await sees(page, 'Nothing has changed yet');
+
+  await small.berth('migrate cancel 1');
+  await eventually('the device is free', async () => (await small.json('migrate status 1')).phase === 'CANCELLED');
+  await click(page, 'Create the migration');
+  await sees(page, 'have changed since the plan');
+  await audit(page, 'outdated-plan');
+  assert.equal((await small.json('migrate list')).length, 1);
+
+  await small.berth(`device assign newcomer --create --hub ${HUBS.prod}`);
+  await click(page, 'Create the migration');
+  await page.waitForURL(/migration\?id=2/);
+  assert.equal((await small.json('migrate status 2')).disconnect_seconds, 60);
+  await page.goBack();
+  await sees(page, 'New migration');
+  await page.goto(`${home}hub?id=${HUBS.test}`);
+  await sees(page, 'Migration 2');
+});
+
+test('a rollback shows its nudge, and an invalid number keeps the form', async (t) => {
+  const small = new Cluster();
+  t.after(() => small.stop());
+  await small.startFleet({ nodes: 1, devices: 4 });
+  await small.berth(`migrate create --from ${HUBS.test} --to ${HUBS.prod} --automatic --disconnect 15s`);
+  await eventually('the move waits', async () => (await small.json('migrate status 1')).members.instructed === 4);
+  const page = await open(t, '', `http://${small.address(0)}/console/migration?id=1`);
+  await click(page, 'Complete…');
+  await page.getByLabel('Members that may be left behind').fill('many');
+  await click(page, 'Show the dry run');
+  await sees(page, 'is not a whole number');
+  assert.equal(await page.getByLabel('Members that may be left behind').inputValue(), 'many');
+
+  await page.goto(`http://${small.address(0)}/console/migration?id=1`);
+  await click(page, 'Roll back…');
+  await sees(page, 'a disconnect of 15 s');
+  await audit(page, 'rollback-nudge');
+  for (const [typed, shown] of [['0', 'is not a number of seconds'], [' 60s ', 'a disconnect of 60 s'], ['', 'nudges no device']]) {
+    await page.getByLabel('Disconnect').fill(typed);
+    await click(page, 'Show the dry run');
+    await sees(page, shown);
+    if (typed === '0') await audit(page, 'invalid-disconnect');
+  }
+  await click(page, 'Roll back');
+  await page.waitForURL(/migration\?/);
+  assert.equal((await small.json('migrate status 1')).disconnect_seconds, null);
+});
+
+test('Enforce applies only the row that it has shown, and says what it did', async (t) => {
+  const small = new Cluster();
+  t.after(() => small.stop());
+  await small.startFleet({ nodes: 1, devices: 2 });
+  /** @type {(hub: string) => Promise<unknown>} */
+  const assign = async (hub) => {
+    await small.berth(`device move ${meter(0)} --to ${hub} --mapping-only`);
+    return small.berth(`reconcile device ${meter(0)}`).catch(() => {});
+  };
+  await assign(HUBS.prod);
+  const page = await open(t, '', `http://${small.address(0)}/console/drift`);
+  await click(page, 'Enforce…');
+  await sees(page, `The enrollment will name ${HUBS.prod}`);
+  await audit(page, 'enforce');
+  await assign(HUBS.other);
+  await click(page, 'Enforce');
+  await sees(page, 'has changed since this page was opened');
+
+  await page.goto(`http://${small.address(0)}/console/drift`);
+  await confirm(page, 'Enforce');
+  await sees(page, `The enrollment now names ${HUBS.other}`);
+  await audit(page, 'enforced');
+});
+
+test('a live update keeps unsent text', async (t) => {
+  const page = await open(t, 'anna', base);
+  await page.getByLabel('Filter by name').fill('unsent');
+  await page.getByLabel('Filter by name').blur();
+  await cluster.berth('stamp create appears-live');
+  await sees(page, 'appears-live');
+  assert.equal(await page.getByLabel('Filter by name').inputValue(), 'unsent');
+  await cluster.berth('stamp delete appears-live');
+});
+
 test('the fleet page leads with a rejected nudge, and names its button', async (t) => {
   const small = new Cluster();
   t.after(() => small.stop());

@@ -110,7 +110,7 @@ impl NewMove {
     }
 
     /// Refuses options that would fail after the creation.
-    fn check_options<E>(&self) -> Result<(), StartError<E>> {
+    pub fn check_options<E>(&self) -> Result<(), StartError<E>> {
         let Some(disconnect) = self.disconnect else { return Ok(()) };
         let spec = self.spec();
         let has_nudge =

@@ -33,7 +33,7 @@ function identify(control) {
 }
 
 /**
- * Replaces a part's content, and keeps the keyboard focus, the scroll positions of tables and the unfolded details.
+ * Replaces a part's content, and keeps the keyboard focus, unsent text, the scroll positions of tables and the unfolded details.
  * @param {Element} part
  * @param {Element} fresh
  * @returns {void}
@@ -45,8 +45,12 @@ function replace(part, fresh) {
   const position = [...part.querySelectorAll(FOCUSABLE)].filter(isSame).findIndex((control) => control === focused);
   const offsets = [...part.querySelectorAll('.scroll')].map((table) => table.scrollLeft);
   const unfolded = [...part.querySelectorAll('details')].map((details) => details.open);
+  const unsent = [...part.querySelectorAll('input')].filter((input) => input.value !== input.defaultValue);
   received.set(part.id, fresh.innerHTML);
   part.replaceChildren(...fresh.childNodes);
+  for (const input of part.querySelectorAll('input')) {
+    input.value = unsent.find(({ name }) => name === input.name)?.value ?? input.value;
+  }
   part.querySelectorAll('.scroll').forEach((table, index) => (table.scrollLeft = offsets[index] ?? 0));
   part.querySelectorAll('details').forEach((details, index) => (details.open = unfolded[index] ?? details.open));
   if (focused) {
@@ -101,6 +105,9 @@ async function poll() {
   }
   setTimeout(poll, INTERVAL_MS);
 }
+
+// A plan or a dry run is the response to a form. Going back to it would otherwise ask to send that form again.
+history.replaceState(null, '', location.href);
 
 if (document.body.hasAttribute('data-live')) {
   toggle.hidden = false;

@@ -17,6 +17,7 @@ mod new_migration;
 mod pace;
 mod plan;
 mod recent;
+mod resolution;
 mod session;
 mod text;
 mod timeline;

@@ -5,13 +5,11 @@
 
 use std::num::NonZeroU32;
 
-use berth_json::azure_advice::STATUS_WARNING;
 use berth_json::cluster::outage;
 use berth_json::device::{Assigned, departure_warning};
 use berth_json::migration::Place;
 use berth_json::names;
 use berth_json::plan::Plan;
-use berth_json::reconcile::describe_end;
 use berth_json::risk::RiskKind;
 use berth_ops::review::Review;
 use berth_ops::start::{Disconnect, NewMove, Request};
@@ -24,7 +22,7 @@ use v1::set_state_request::Target;
 
 use super::text::{self, count, counted, link, words};
 use super::widgets::{self, Tone, card, heading, message, migration_link, parse_place, place_select};
-use super::{View, Visit, drift, migration_action, plan};
+use super::{View, Visit, drift, migration_action, plan, resolution};
 use crate::problem::Problem;
 use crate::queries::ListPlanner;
 use crate::rpc::path;
@@ -37,7 +35,7 @@ const SOURCE_LOST: &str = "The source is lost";
 pub(super) struct Query {
     #[serde(rename = "do")]
     pub(super) action: String,
-    id: String,
+    pub(super) id: String,
     /// The epoch or revision that the previous page showed.
     pub(super) seen: u64,
     /// A value of the place selector.
@@ -45,7 +43,8 @@ pub(super) struct Query {
     overcommit: bool,
     pub(super) nudge: String,
     pub(super) nudge_property: String,
-    pub(super) disconnect: Option<NonZeroU32>,
+    /// This number and `stragglers` stay as typed, so that the form can show an invalid one.
+    pub(super) disconnect: String,
     source_lost: bool,
     pub(super) accept_no_lever: bool,
     /// The kinds of risk to accept, separated by commas.
@@ -53,7 +52,7 @@ pub(super) struct Query {
     pub(super) accept: String,
     pub(super) now: bool,
     pub(super) follow: bool,
-    pub(super) stragglers: Option<u64>,
+    pub(super) stragglers: String,
 }
 
 impl Query {
@@ -65,8 +64,17 @@ impl Query {
             visit.rpc.expand_field(&mut query.id).await?;
         }
         // The field shows a missing number as 0.
-        query.stragglers.take_if(|count| *count == 0);
+        if query.stragglers.trim() == "0" {
+            query.stragglers.clear();
+        }
         Ok(query)
+    }
+
+    pub(super) fn stragglers(&self) -> Result<u64, Problem> {
+        let Some(count) = berth_json::format::text(self.stragglers.trim()) else { return Ok(0) };
+        count
+            .parse()
+            .map_err(|_| Problem::invalid("stragglers", format_args!("`{count}` is not a whole number")))
     }
 }
 
@@ -137,9 +145,13 @@ pub(super) async fn serve(visit: &Visit) -> Result<View, Problem> {
         "evacuate" => Box::pin(evacuate(visit, &query, change.clone())).await?,
         "assign" => assign(visit, &query, change.clone()).await?,
         "compare" => compare(visit, &query, change.dry_run).await,
-        "adopt" => resolve(visit, &query, change.clone(), v1::DriftResolution::Adopt, "Adopt").await,
-        "enforce" => resolve(visit, &query, change.clone(), v1::DriftResolution::Enforce, "Enforce").await,
-        "dismiss" => resolve(visit, &query, change.clone(), v1::DriftResolution::Dismiss, "Dismiss").await,
+        "adopt" => resolution::propose(visit, &mut query, change.clone(), v1::DriftResolution::Adopt).await?,
+        "enforce" => {
+            resolution::propose(visit, &mut query, change.clone(), v1::DriftResolution::Enforce).await?
+        }
+        "dismiss" => {
+            resolution::propose(visit, &mut query, change.clone(), v1::DriftResolution::Dismiss).await?
+        }
         "sweep" => sweep(visit, change.clone()).await,
         other => Box::pin(migration_action::propose(visit, &mut query, change.clone())).await?.ok_or_else(
             || {
@@ -283,7 +295,7 @@ async fn evacuate(visit: &Visit, query: &Query, change: Change) -> Result<Propos
         };
         let new = NewMove {
             request: Request::Evacuate(Box::new(request)),
-            disconnect: query.disconnect.map(Disconnect),
+            disconnect: parse_disconnect(&query.disconnect)?.map(Disconnect),
         };
         let outcome = new.create(&visit.rpc, change.dry_run).await?;
         if !change.dry_run
@@ -337,8 +349,19 @@ pub(super) fn nudge_fields(query: &Query) -> Markup {
     html! {
         (widgets::field("nudge", "Nudge method", &query.nudge, "A direct method that makes a connected device register again."))
         (widgets::field("nudge_property", "Nudge property", &query.nudge_property, "A desired twin property that does so instead."))
-        (disconnect_field(&query.disconnect.map(|seconds| seconds.to_string()).unwrap_or_default()))
+        (disconnect_field(&query.disconnect))
     }
+}
+
+/// Reads a number of seconds, or a duration such as `60s`.
+pub(super) fn parse_disconnect(typed: &str) -> Result<Option<NonZeroU32>, Problem> {
+    let Some(text) = berth_json::format::text(typed.trim()) else { return Ok(None) };
+    let of_duration =
+        || NonZeroU32::new(u32::try_from(berth_json::parse::duration(&text).ok()?.as_secs()).ok()?);
+    let seconds = text.parse().ok().or_else(of_duration).map(Some);
+    seconds.ok_or_else(|| {
+        Problem::invalid("disconnect", format_args!("`{text}` is not a number of seconds from 10 to 1,800"))
+    })
 }
 
 pub(super) fn disconnect_field(seconds: &str) -> Markup {
@@ -414,40 +437,6 @@ async fn compare(visit: &Visit, query: &Query, dry_run: bool) -> Proposal {
     };
     let (title, back) = (format!("Compare {} with Azure", query.id), link("device", &[("id", &query.id)]));
     Proposal { title, button: "Compare", is_dangerous: false, back, options: None, result: Some(run.await) }
-}
-
-async fn resolve(
-    visit: &Visit,
-    query: &Query,
-    Change { request_id, reason, dry_run }: Change,
-    how: v1::DriftResolution,
-    button: &'static str,
-) -> Proposal {
-    let request = v1::ResolveDriftRequest {
-        request_id,
-        reason,
-        validate_only: dry_run,
-        device_id: query.id.clone(),
-        how: how.into(),
-    };
-    let result = visit.rpc.call(request).await.map(|response| Done {
-        effect: html! {
-            p { "Expected result: " (describe_end(response.end())) "." }
-            @if response.azure_prevails {
-                (widgets::messages(Tone::Warning, "Azure prevails", &[STATUS_WARNING.to_owned()]))
-            }
-        },
-        next: Some("drift".to_owned()),
-    });
-    let title = format!("{button} the drift of {}", query.id);
-    Proposal {
-        title,
-        button,
-        is_dangerous: false,
-        back: "drift".to_owned(),
-        options: None,
-        result: Some(result),
-    }
 }
 
 async fn sweep(visit: &Visit, Change { request_id, reason, dry_run }: Change) -> Proposal {

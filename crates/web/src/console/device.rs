@@ -108,6 +108,16 @@ pub(super) async fn diagnosis(visit: &Visit, id: &str) -> Markup {
     if visit.can_operate() {
         let check = format!("run `berth reconcile device {}`", berth_io::shell::operand(id));
         next_step = next_step.replace(&check, "choose “Compare with Azure” on the device's page");
+        for (flag, button) in [("--adopt", "Adopt"), ("--enforce", "Enforce"), ("--dismiss", "Dismiss")] {
+            let is_resolution =
+                |command: &&str| command.starts_with("berth reconcile resolve") && command.contains(flag);
+            if let Some(command) = next_step.split('`').find(is_resolution) {
+                next_step = next_step.replace(
+                    &format!("run `{command}`"),
+                    &format!("choose “{button}” in the device's drift"),
+                );
+            }
+        }
     }
     widgets::messages(tone, title, &[diagnosis.summary, next_step])
 }

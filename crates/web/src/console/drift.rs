@@ -2,14 +2,16 @@
 
 use berth_json::azure_advice;
 use berth_json::names::{self, Name};
+use berth_json::risk::RiskKind;
 use berth_proto::v1;
 use maud::{Markup, html};
 use serde::Deserialize;
 
 use super::text::{count, counted, duration, link, seconds_since, words};
 use super::widgets::{self, Tone, action, badge, card, empty, fact, heading, object, row, table};
-use super::{PAGE_SIZE, View, Visit};
+use super::{PAGE_SIZE, View, Visit, resolution};
 use crate::problem::Problem;
+use crate::queries;
 
 #[derive(Default, Deserialize)]
 #[serde(default)]
@@ -27,6 +29,9 @@ pub(super) async fn list(visit: &Visit) -> Result<View, Problem> {
         .await?;
     page.drifts.sort_by(|a, b| a.device_id.cmp(&b.device_id));
     let sweep = visit.rpc.call(v1::GetSweepRequest {}).await?.sweep;
+    let findings = queries::observations(&visit.rpc, &v1::Migration::default()).await.findings;
+    let gaps =
+        Vec::from_iter(findings.into_iter().filter(|risk| risk.is(RiskKind::SweepGap)).map(|risk| risk.text));
     let all = visit.overview.drift_total().map_or("All".to_owned(), |total| format!("All {}", count(total)));
     let mut classes = vec![(all, "drift".to_owned(), class == 0)];
     classes.extend(visit.overview.drift.iter().flatten().map(|entry| {
@@ -40,6 +45,7 @@ pub(super) async fn list(visit: &Visit) -> Result<View, Problem> {
     let actions = html! { @if visit.can_operate() { (action("Start a sweep", "", &[("do", "sweep")])) } };
     let content = html! {
         (heading(None, "Drift", html! { "Devices on which the directory and Azure disagree." }, actions))
+        (widgets::messages(Tone::Warning, "Not compared", &gaps))
         @if page.dropped > 0 {
             (widgets::notice(Tone::Warning, "Incomplete", html! { p { "The list overflowed and dropped " (counted(page.dropped, "record")) "." } }))
         }
@@ -66,7 +72,7 @@ pub(super) fn table_of(visit: &Visit, records: &[v1::DriftRecord]) -> Markup {
             html! { (badge(Tone::Warning, &words(names::drift(record.class)))) small { "for " (age) } };
         let buttons = html! { div.actions { @for how in &record.resolutions {
             @let verb = names::resolution(*how).to_lowercase();
-            (action(&words(&verb), "small", &[("do", &verb), ("id", &record.device_id)]))
+            (action(&words(&verb), "small", &[("do", &verb), ("id", &record.device_id), ("seen", &resolution::digest(record).to_string())]))
         } } };
         let in_azure = html! {
             @if record.second_identity { "Also on " }

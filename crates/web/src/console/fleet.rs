@@ -243,6 +243,7 @@ async fn migrations_of(
             None => false,
         };
         is_target
+            || migration.source_hubs.iter().any(|hub| has_hub(hub))
             || selector(spec)
                 .is_some_and(|from| has_hub(&from.hub) || (from.hub.is_empty() && from.stamp == *stamp))
     });

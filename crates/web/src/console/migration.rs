@@ -7,6 +7,7 @@ use berth_json::risk::{Risk, texts};
 use berth_json::standstill::Standstill;
 use berth_json::waiting::main_reasons;
 use berth_json::{format, names, parse};
+use berth_proto::kinds::ConditionKind;
 use berth_proto::v1;
 use maud::{Markup, html};
 use serde::Deserialize;
@@ -75,6 +76,9 @@ pub(super) async fn show(visit: &Visit) -> Result<View, Problem> {
     let standstill = Standstill::of(&migration, &observed);
     let returns = Returns::of(&migration);
     let pending = pending_members(&migration);
+    let conditions = visit.overview.status.conditions.iter().filter(|_| pending > 0 && blocker.is_none());
+    let dps_outages =
+        Vec::from_iter(conditions.filter(|condition| condition.kind == ConditionKind::DpsDown).cloned());
     let details = html! { (phase_badge(&migration)) (route(&migration)) };
     let actions = html! { @if visit.can_operate() {
         (migration_action::lost_source_button(visit, &migration).unwrap_or_default())
@@ -106,6 +110,7 @@ pub(super) async fn show(visit: &Visit) -> Result<View, Problem> {
         (heading(Some(("Migrations", "migrations")), title(&migration), details, actions))
         (banner(Tone::Bad, "Blocked", texts(&blocker)))
         (widgets::commands(blocker.as_slice()))
+        (widgets::conditions(&dps_outages, dps_outages.len()))
         (standstill_banner.unwrap_or_default())
         (banner(Tone::Warning, "Warning", texts(&findings)))
         (widgets::commands(&findings))

@@ -2,6 +2,7 @@
 
 use std::num::NonZeroU32;
 
+use berth_core::history::OWN_ACTOR;
 use berth_json::format::text;
 use berth_json::migration::{
     Place, is_cut_over, is_evacuation, is_listed, is_source_lost, number, selector, wave_members,
@@ -17,7 +18,7 @@ use http::StatusCode;
 use maud::{Markup, html};
 use v1::{MigrationPhase as Phase, MigrationVerb as Verb};
 
-use super::action::{Change, Done, Proposal, Query, nudge_fields};
+use super::action::{Change, Done, Proposal, Query, nudge_fields, parse_disconnect};
 use super::text::{count, counted, utc, words};
 use super::widgets::{self, migration_link};
 use super::{Visit, migration};
@@ -143,10 +144,11 @@ pub(super) async fn propose(
         return Ok(None);
     };
     let migration = migration::read(visit).await?;
-    if verb == Verb::Unspecified && is_first_view(visit)? {
-        let ramp = migration.spec.as_ref().and_then(|spec| spec.ramp.clone()).unwrap_or_default();
-        (query.nudge, query.nudge_property) = (ramp.nudge_method, ramp.nudge_property);
-        query.disconnect = NonZeroU32::new(migration.disconnect_seconds);
+    let nudge = stored_nudge(&migration);
+    if matches!(verb, Verb::Unspecified | Verb::RollBack) && is_first_view(visit)? {
+        query.nudge = nudge.method.clone().unwrap_or_default();
+        query.nudge_property = nudge.property.clone().unwrap_or_default();
+        query.disconnect = nudge.disconnect_seconds.map(|seconds| seconds.to_string()).unwrap_or_default();
     }
     let accepted = RiskKinds::parse(input::words(&query.accept))
         .map_err(|problem| Problem::invalid("accept", problem))?;
@@ -168,11 +170,30 @@ pub(super) async fn propose(
         let Change { request_id, reason, dry_run } = change;
         let context =
             Context { name: migration.name.clone(), request_id, reason, dry_run, expected_revision: 0 };
-        check_unchanged(&migration, query.seen)?;
+        // An automatic migration can end while the page is open.
+        if verb == Verb::Complete
+            && matches!(migration.phase(), Phase::Completing | Phase::Completed)
+            && !dry_run
+        {
+            return Ok(Done { effect, next: Some(back.clone()) });
+        }
+        check_unchanged(&migration, verb, query.seen)?;
+        parse_disconnect(&query.disconnect)?;
+        query.stragglers()?;
         if let Some(refusal) = reviewed.refusal {
             return Err(widgets::refusal(&refusal));
         }
         effect = html! { (effect) (reviewed.risks) };
+        if let Some(rollback @ Action::RollBack(input)) = &action
+            && input.nudge == Some(NudgeInput::default())
+            && nudge != NudgeInput::default()
+            && !dry_run
+        {
+            // A rollback without a nudge keeps the migration's, but the page has shown none.
+            rollback.clone().run(&visit.rpc, Context { dry_run: true, ..context.clone() }).await?;
+            let context = Context { request_id: String::new(), ..context.clone() };
+            Action::SetNudge(NudgeInput::default()).run(&visit.rpc, context).await?;
+        }
         match action {
             Some(action) => action.run(&visit.rpc, context).await?,
             None => Box::pin(staging::stage(&visit.rpc, context.into_staging(), None)).await?.0,
@@ -185,12 +206,22 @@ pub(super) async fn propose(
     Ok(Some(Proposal { title, button: label, is_dangerous: class == "danger", back, options, result }))
 }
 
-/// Returns true if the address names no nudge. Empty values name one: they turn nudges off.
+fn stored_nudge(migration: &v1::Migration) -> NudgeInput {
+    let ramp = migration.spec.as_ref().and_then(|spec| spec.ramp.clone()).unwrap_or_default();
+    NudgeInput {
+        method: text(&ramp.nudge_method),
+        property: text(&ramp.nudge_property),
+        disconnect_seconds: NonZeroU32::new(migration.disconnect_seconds),
+    }
+}
+
+/// Returns true if neither the address nor the form names a nudge. Empty values name one: they turn nudges off.
 fn is_first_view(visit: &Visit) -> Result<bool, Problem> {
-    let pairs: Vec<(String, String)> = visit.query()?;
-    let has_nudge =
-        pairs.iter().any(|(key, _)| matches!(key.as_str(), "nudge" | "nudge_property" | "disconnect"));
-    Ok(visit.form.is_none() && !has_nudge)
+    let mut pairs: Vec<(String, String)> = visit.query()?;
+    if let Some(form) = &visit.form {
+        pairs.extend(input::form::<Vec<(String, String)>>(&form.data)?);
+    }
+    Ok(!pairs.iter().any(|(key, _)| matches!(key.as_str(), "nudge" | "nudge_property" | "disconnect")))
 }
 
 /// The risks of an action that moves devices.
@@ -241,8 +272,14 @@ fn accept_option(accepted: RiskKinds, offered: RiskKinds) -> Markup {
     } }
 }
 
-fn check_unchanged(migration: &v1::Migration, seen: u64) -> Result<(), Problem> {
-    let Some(last) = migration.history.last().filter(|last| last.revision != seen) else { return Ok(()) };
+fn check_unchanged(migration: &v1::Migration, verb: Verb, seen: u64) -> Result<(), Problem> {
+    // The leader's progress only shortens the list of stragglers, whose limit the node checks.
+    let is_progress = |change: &&v1::MigrationPhaseChange| {
+        let is_running = matches!(change.phase(), Phase::Moving | Phase::Settling);
+        verb == Verb::Complete && change.revision > seen && change.actor == OWN_ACTOR && is_running
+    };
+    let last = migration.history.iter().rfind(|change| !is_progress(change));
+    let Some(last) = last.filter(|last| last.revision != seen) else { return Ok(()) };
     let detail = format!(
         "the migration was changed by {} at {}, after this page was opened. Its phase is now {}. Go back and review it",
         last.actor,
@@ -274,7 +311,7 @@ fn describe(
     let nudge = NudgeInput {
         method: text(query.nudge.trim()),
         property: text(query.nudge_property.trim()),
-        disconnect_seconds: query.disconnect,
+        disconnect_seconds: parse_disconnect(&query.disconnect).unwrap_or_default(),
     };
     let nudge_options = nudge_fields(query);
     let (action, effect) = match verb {
@@ -342,6 +379,10 @@ fn describe(
                 true => "Lookups switch back to the source now, and Berth restores the enrollments.",
                 false => "All members return to their source hubs. Each lookup follows its device.",
             };
+            let effect = match nudge == NudgeInput::default() {
+                true => format!("{effect} Berth nudges no device."),
+                false => format!("{effect} Berth uses {} to nudge the devices.", describe_nudge(&nudge)),
+            };
             (
                 Some(Action::RollBack(RollbackInput {
                     now: query.now,
@@ -349,15 +390,15 @@ fn describe(
                     nudge: Some(nudge),
                     accept,
                 })),
-                effect.to_owned(),
+                effect,
             )
         }
         Verb::Complete => {
-            let (pending, allowed) = (pending_members(migration), query.stragglers.unwrap_or(0));
+            let (pending, allowed) = (pending_members(migration), query.stragglers().unwrap_or(0));
+            let typed = if query.stragglers.is_empty() { "0" } else { &query.stragglers };
             let hint = format!("Pending now: {}.", counted(pending, "member"));
-            options = (pending > 0).then(|| {
-                widgets::field("stragglers", "Members that may be left behind", &allowed.to_string(), &hint)
-            });
+            options = (pending > 0 || typed != "0")
+                .then(|| widgets::field("stragglers", "Members that may be left behind", typed, &hint));
             let mut effect = format!(
                 "The migration ends with {}. It cannot be rolled back afterwards.",
                 counted(pending, "straggler")

@@ -161,7 +161,7 @@ pub(super) async fn members(visit: &Visit) -> Result<View, Problem> {
         (heading(Some((&title(&entry), &migration_link(&entry.name))), "Members", phase_badge(&entry), html! {}))
         @if !waiting.is_empty() {
             (card("Why members are waiting", table("Reasons", &["Reason", "Example", "#In the sample"], waiting.iter().map(|group| {
-                row(&[&widgets::message(&group.reason), &object("device", &group.example), &count(group.members.into())])
+                row(&[&widgets::message(&name_buttons(visit, &entry, &group.reason)), &object("device", &group.example), &count(group.members.into())])
             }).collect())))
         }
         section.card {
@@ -169,7 +169,7 @@ pub(super) async fn members(visit: &Visit) -> Result<View, Problem> {
             @if page.members.is_empty() {
                 (empty("No members on this page", html! {}))
             } @else {
-                (table("Member list", &["Device", "#Wave", "State", "From", "To"], page.members.iter().map(|member| member_row(&entry, member)).collect()))
+                (table("Member list", &["Device", "#Wave", "State", "From", "To"], page.members.iter().map(|member| member_row(visit, &entry, member)).collect()))
             }
             (widgets::next_page(visit, &page.next_page_token))
         }
@@ -178,7 +178,7 @@ pub(super) async fn members(visit: &Visit) -> Result<View, Problem> {
     Ok(View::still("Members", content, None))
 }
 
-fn member_row(migration: &v1::Migration, member: &v1::MigrationMember) -> Row {
+fn member_row(visit: &Visit, migration: &v1::Migration, member: &v1::MigrationMember) -> Row {
     let state = if member.outcome == 0 {
         names::describe_member_phase(member.phase, migration.phase() == Phase::RollingBack)
     } else {
@@ -188,7 +188,7 @@ fn member_row(migration: &v1::Migration, member: &v1::MigrationMember) -> Row {
     let reason = names::describe_straggler(member.straggler_reason()).unwrap_or(&waiting);
     let state = html! {
         (words(state))
-        @if !reason.is_empty() { small { (widgets::message(reason)) } }
+        @if !reason.is_empty() { small { (widgets::message(&name_buttons(visit, migration, reason))) } }
         @if member.twin != 0 {
             small { "Twin: " (words(names::member_twin(member.twin)).to_lowercase()) ". " (widgets::message(&member.twin_reason)) }
         }

@@ -1,5 +1,8 @@
 //! The form that plans and creates a migration.
 
+use std::collections::BTreeSet;
+
+use berth_core::migration::MIGRATION_NAME_BYTES_MAX;
 use berth_json::format::{nonzero, text};
 use berth_json::migration::Place;
 use berth_json::names::Name;
@@ -10,11 +13,13 @@ use berth_ops::formula;
 use berth_ops::review::Review;
 use berth_ops::spec::{Invalid, RampInput, SelectorInput, SpecInput};
 use berth_ops::start::{Disconnect, NewMove, Request};
+use berth_proto::token::PlanToken;
 use berth_proto::v1;
+use http::StatusCode;
 use maud::{Markup, html};
 use serde::{Deserialize, Serialize};
 
-use super::action::{Change, can_resend, confirmation, disconnect_field, outdated_notice};
+use super::action::{Change, can_resend, confirmation, disconnect_field, outdated_notice, parse_disconnect};
 use super::widgets::{
     self, card, checkbox, empty, field, heading, migration_link, parse_place, place_select,
 };
@@ -45,7 +50,8 @@ struct Form {
 #[derive(Default, Deserialize)]
 #[serde(default)]
 struct Planned {
-    plan_token: String,
+    /// The [`digest`] of the plan that the page has shown.
+    plan: Option<u64>,
     /// The [`Form::digest`] of the planned values.
     planned: Option<u64>,
     accepts_risks: bool,
@@ -70,31 +76,32 @@ impl Form {
         cells.flat_map(str::split_whitespace).map(str::to_owned).collect()
     }
 
-    fn new_move(&self, change: &Change, plan_token: &str) -> Result<NewMove, Problem> {
+    fn new_move(&self, change: &Change) -> Result<NewMove, Problem> {
+        if self.name.trim().len() > MIGRATION_NAME_BYTES_MAX {
+            return Err(Problem::invalid(
+                "name",
+                format_args!("is longer than {MIGRATION_NAME_BYTES_MAX} bytes"),
+            ));
+        }
         let request = v1::CreateMigrationRequest {
             request_id: change.request_id.clone(),
             reason: change.reason.clone(),
             validate_only: false,
             display_name: self.name.trim().to_owned(),
             spec: Some(self.spec()?),
-            plan_token: plan_token.to_owned(),
+            // A token also covers the use of capacity, so it expires within seconds in a busy fleet.
+            plan_token: String::new(),
         };
-        Ok(NewMove { request: Request::Create(Box::new(request)), disconnect: self.disconnect()? })
-    }
-
-    fn disconnect(&self) -> Result<Option<Disconnect>, Problem> {
-        let Some(seconds) = text(self.disconnect.trim()) else { return Ok(None) };
-        let Ok(seconds) = seconds.parse() else {
-            let problem = format!("`{}` is not a number of seconds from 10 to 1,800", self.disconnect);
-            return Err(Problem::invalid("disconnect", problem));
-        };
-        Ok(Some(Disconnect(seconds)))
+        let disconnect = parse_disconnect(&self.disconnect)?.map(Disconnect);
+        let new = NewMove { request: Request::Create(Box::new(request)), disconnect };
+        new.check_options::<Problem>()?;
+        Ok(new)
     }
 
     async fn plan(&self, visit: &Visit) -> Result<(Plan, Review), Problem> {
         let ids = self.ids();
         let planner = ListPlanner { rpc: &visit.rpc, ids: (!ids.is_empty()).then_some(&ids) };
-        let planned = self.new_move(&Change::default(), "")?.plan(&planner).await;
+        let planned = self.new_move(&Change::default())?.plan(&planner).await;
         let review = Review::of_plan(&planned);
         Ok((planner.describe(&planned?).await?, review))
     }
@@ -143,6 +150,17 @@ impl Form {
     }
 }
 
+/// Covers a plan's targets and kinds of risk, and its members if they are listed.
+///
+/// It omits the members of a selector, or a hub that keeps growing could never be moved.
+fn digest(plan: &Plan, form: &Form) -> u64 {
+    let token = plan.plan_token.as_deref().and_then(|token| PlanToken::decode(token).ok());
+    let members = token.filter(|_| !form.ids().is_empty()).map(|token| token.digest);
+    let targets = BTreeSet::from_iter(plan.pairs.iter().map(|pair| &pair.to));
+    let risks = BTreeSet::from_iter(plan.risks.iter().map(|risk| &risk.kind));
+    xxhash_rust::xxh3::xxh3_64(format!("{:?}", (members, targets, risks)).as_bytes())
+}
+
 fn parse(body: &[u8]) -> Result<(Form, Planned, Change), Problem> {
     Ok((input::form(body)?, input::form(body)?, input::form(body)?))
 }
@@ -150,7 +168,7 @@ fn parse(body: &[u8]) -> Result<(Form, Planned, Change), Problem> {
 /// Returns true if a submitted form creates the migration. Otherwise it asks for a plan, or needs a new one.
 pub(super) fn creates(body: &[u8]) -> bool {
     parse(body).is_ok_and(|(form, shown, change)| {
-        !shown.plan_token.is_empty() && !change.dry_run && !shown.is_outdated(&form)
+        shown.plan.is_some() && !change.dry_run && !shown.is_outdated(&form)
     })
 }
 
@@ -176,10 +194,8 @@ pub(super) async fn serve(visit: &Visit) -> Result<View, Problem> {
     // A retry must repeat the first request exactly. Any other request needs a new ID.
     if !failure.as_ref().is_some_and(can_resend) {
         change.request_id.clear();
-        shown.plan_token = match &planned {
-            Some(Ok((plan, _))) => plan.plan_token.clone().unwrap_or_default(),
-            _ => String::new(),
-        };
+        shown.plan =
+            planned.as_ref().and_then(|planned| planned.as_ref().ok()).map(|(plan, _)| digest(plan, &form));
     }
     let places = queries::capacity(&visit.rpc, "").await?;
     let content = html! {
@@ -194,7 +210,7 @@ pub(super) async fn serve(visit: &Visit) -> Result<View, Problem> {
                         p { "The plan is a dry run. It shows the members, conflicts, capacity and duration." }
                     }))),
                     Some(Err(problem)) => (widgets::problem("The migration cannot be planned", problem)),
-                    Some(Ok((plan, review))) => (result(visit, (plan, review), &form, &shown.plan_token, &change)),
+                    Some(Ok((plan, review))) => (result(visit, (plan, review), &form, shown.plan, &change)),
                 }
             }
         }
@@ -208,7 +224,7 @@ async fn create(visit: &Visit, form: &Form, shown: &Planned, change: &Change) ->
     if shown.planned.is_none() {
         return Err(Problem::invalid("planned", "is missing; review the plan below, and submit its form"));
     }
-    let mut new = form.new_move(change, &shown.plan_token)?;
+    let mut new = form.new_move(change)?;
     if shown.accepts_risks {
         new.accept(
             RiskKinds::parse(input::words(&shown.losses))
@@ -216,14 +232,9 @@ async fn create(visit: &Visit, form: &Form, shown: &Planned, change: &Change) ->
         );
     }
     let ids = form.ids();
-    let planner = ListPlanner { rpc: &visit.rpc, ids: (!ids.is_empty()).then_some(&ids) };
-    let review = Review::of_plan(&new.plan(&planner).await);
-    review.refuse(review.losses()).map_err(|refusal| widgets::refusal(&refusal))?;
-    if !shown.accepts_risks && review.needs_consent() {
-        return Err(Problem::invalid(
-            "plan",
-            "the move can cut devices off or lose data; remove the cause, or accept the risks below",
-        ));
+    // The dry run finds a migration only if this form has been sent before. Its own members would then change the plan.
+    if new.create(&visit.rpc, true).await?.migration.is_none() {
+        check_plan(visit, form, shown, &new).await?;
     }
     let Change { request_id, reason, .. } = change.clone();
     let outcome = new.create(&visit.rpc, false).await?;
@@ -232,9 +243,31 @@ async fn create(visit: &Visit, form: &Form, shown: &Planned, change: &Change) ->
         let (name, on_error) = (migration.name.clone(), v1::OnError::Continue.into());
         let start =
             v1::StageMigrationStart { request_id, reason, validate_only: false, name, on_error, seal: true };
-        staging::stage(&visit.rpc, start, Some(&ids)).await?;
+        staging::stage(&visit.rpc, start, Some(&ids)).await.map_err(|mut problem| {
+            let no = berth_json::migration::number(&migration.name);
+            problem.detail += &format!("; migration {no} exists already, so see `berth migrate status {no}`");
+            problem
+        })?;
     }
     Ok(migration.name)
+}
+
+/// Plans again. Fails if the move is not the one that the page has shown, or has a risk that was not accepted.
+async fn check_plan(visit: &Visit, form: &Form, shown: &Planned, new: &NewMove) -> Result<(), Problem> {
+    let (plan, review) = form.plan(visit).await?;
+    if shown.plan != Some(digest(&plan, form)) {
+        let detail = "the members, targets or risks have changed since the plan, so nothing was created; review the new plan below";
+        return Err(Problem::new(StatusCode::PRECONDITION_FAILED, "STALE_PLAN", detail));
+    }
+    let unaccepted = review.losses() - RiskKinds::known(&new.spec().accept);
+    review.refuse(unaccepted).map_err(|refusal| widgets::refusal(&refusal))?;
+    if !shown.accepts_risks && review.needs_consent() {
+        return Err(Problem::invalid(
+            "plan",
+            "the move can cut devices off or lose data; remove the cause, or accept the risks below",
+        ));
+    }
+    Ok(())
 }
 
 fn fields(form: &Form, places: &v1::GetCapacityResponse) -> Markup {
@@ -276,7 +309,7 @@ fn result(
     visit: &Visit,
     (plan, review): (&Plan, &Review),
     form: &Form,
-    plan_token: &str,
+    shown: Option<u64>,
     change: &Change,
 ) -> Markup {
     let losses = review.losses();
@@ -290,8 +323,8 @@ fn result(
     };
     html! {
         (card("Plan", html! { div.body { (plan::show(plan)) p.muted { "Nothing has changed yet." } } }))
-        @if visit.can_operate() && !plan_token.is_empty() && plan.obstacles.is_empty() {
-            input type="hidden" name="plan_token" value=(plan_token);
+        @if let Some(shown) = shown.filter(|_| visit.can_operate() && plan.obstacles.is_empty()) {
+            input type="hidden" name="plan" value=(shown);
             input type="hidden" name="planned" value=(form.digest());
             (confirmation(change, consent, ("Create the migration", "primary"), "migrations"))
         }
