@@ -17,7 +17,7 @@ class Lookups(Scenario):
     def test_unusual_ids_reach_their_devices(self) -> None:
         hubs = {"a:b%c#1": HUB_B, ".": HUB_A, "..": HUB_B, "%2E": HUB_C, "a+b": HUB_A, "?*!(),=@$';": HUB_C}
         for device, hub in hubs.items():
-            berth("device", "assign", device, "--hub", hub)
+            berth("device", "assign", device, "--hub", hub, "--mapping-only")
         for device, hub in hubs.items():
             found = {"device_id": device, "hub": hub, "stamp": "s", "source": "LINEARIZABLE", "status": "ASSIGNED"}
             expect_all("lookup", found, device=device)
@@ -222,7 +222,7 @@ class HubCalls(Scenario):
     def test_unreached_hub_is_retried(self) -> None:
         [device] = create_devices(1, HUB_C)
         calls = start_held([device] * COUNT, hold=1)
-        berth("device", "assign", device, "--hub", HUB_A)
+        berth("device", "assign", device, "--hub", HUB_A, "--mapping-only")
         for call in calls:
             call.release()
         for call in calls:
@@ -231,7 +231,7 @@ class HubCalls(Scenario):
     def test_read_uses_previous_hub(self) -> None:
         devices = create_devices(COUNT)
         for device in devices:
-            berth("device", "move", device, "--to", HUB_B)
+            berth("device", "move", device, "--to", HUB_B, "--mapping-only")
         for call in [
             Call(language, device, action="read", only_reads=True)
             for language, device in zip(LANGUAGES, devices, strict=True)

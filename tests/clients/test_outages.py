@@ -45,11 +45,11 @@ class Outages(Scenario):
             epochs[language] = found["epoch"]
 
         with Load(look_up) as load:
-            berth("device", "assign", device, "--hub", HUB_B)
+            berth("device", "assign", device, "--hub", HUB_B, "--mapping-only")
             load.wait_for_steps(5)
             nodes[wait_until("a node leads", find_leader)].kill()
             load.wait_for_steps(5)
-            epoch = berth("device", "assign", device, "--hub", HUB_A)["epoch"]
+            epoch = berth("device", "assign", device, "--hub", HUB_A, "--mapping-only")["epoch"]
             wait_until("all see the last write", lambda: set(epochs.values()) == {epoch} or load.has_failed())
 
     def test_restarted_agent_serves_from_file_without_cluster(self) -> None:
@@ -117,7 +117,7 @@ class Outages(Scenario):
         label = "--label=watchedBy=all"
 
         def change(device: str) -> str:
-            berth("device", "assign", device, "--hub", HUB_B, label)
+            berth("device", "assign", device, "--hub", HUB_B, "--mapping-only", label)
             return device
 
         def expect_changes(*devices: str) -> None:
@@ -130,7 +130,7 @@ class Outages(Scenario):
         first = change("watched#0")
         expect_all("watch", {"type": "progress"}, labels={"watchedBy": "all"}, initial=True)
         expect_changes(first)
-        berth("device", "assign", "unwatched", "--hub", HUB_B)
+        berth("device", "assign", "unwatched", "--hub", HUB_B, "--mapping-only")
         expect_changes(change("watched#1"))
         # One of them serves each watch.
         for name, node in nodes.items():
@@ -148,7 +148,7 @@ class Outages(Scenario):
         expect_all("watch", {"type": "progress"}, devices=["late+1", *(f"{no:'>128}" for no in range(9_999))])
         agent.kill()
         for device in ("early", "late+1"):
-            berth("device", "assign", device, "--hub", HUB_A)
+            berth("device", "assign", device, "--hub", HUB_A, "--mapping-only")
         agent.start()
         for language in LANGUAGES:
             self.assertEqual(next_change(language)["device_id"], "late+1")

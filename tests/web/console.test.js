@@ -679,8 +679,8 @@ test('a plan survives new devices, but no change of its listed members', async (
   t.after(() => small.stop());
   await small.startFleet({ nodes: 1, devices: 4 });
   const home = `http://${small.address(0)}/console/`;
-  await small.berth(`migrate create ${meter(0)} --to ${HUBS.other}`);
-  const page = await open(t, '', `${home}new-migration?device_ids=${meter(0)}+${meter(1)}&to=hub:${HUBS.prod}&nudge=again&disconnect=60s`);
+  await small.berth(`migrate create ${meter(1)} --to ${HUBS.other}`);
+  const page = await open(t, '', `${home}new-migration?device_ids=${meter(1)}+${meter(2)}&to=hub:${HUBS.prod}&nudge=again&disconnect=60s`);
   await click(page, 'Show the plan');
   await sees(page, 'cannot be combined with another nudge');
   await page.getByLabel('Nudge method').fill('');
@@ -738,8 +738,8 @@ test('Enforce applies only the row that it has shown, and says what it did', asy
   await small.startFleet({ nodes: 1, devices: 2 });
   /** @type {(hub: string) => Promise<unknown>} */
   const assign = async (hub) => {
-    await small.berth(`device move ${meter(0)} --to ${hub} --mapping-only`);
-    return small.berth(`reconcile device ${meter(0)}`).catch(() => {});
+    await small.berth(`device move ${meter(1)} --to ${hub} --mapping-only`);
+    return small.berth(`reconcile device ${meter(1)}`).catch(() => {});
   };
   await assign(HUBS.prod);
   const page = await open(t, '', `http://${small.address(0)}/console/drift`);

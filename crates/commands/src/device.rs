@@ -347,9 +347,11 @@ pub(crate) async fn read(client: &Client, id: &str) -> Result<v1::Mapping, Error
 }
 
 /// Returns an empty mapping for a new device.
+///
+/// So it does for a caller without a role, whose refused write then names the role that it needs, and is audited.
 async fn read_if_known(client: &Client, id: &str) -> Result<v1::Mapping, Error> {
     match read(client, id).await {
-        Err(error) if error.is_not_found() => Ok(v1::Mapping::default()),
+        Err(error) if error.is_not_found() || error.is_access_denied() => Ok(v1::Mapping::default()),
         result => result,
     }
 }

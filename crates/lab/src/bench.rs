@@ -170,6 +170,12 @@ async fn dispatch(common: &GlobalArgs, args: BenchArgs, screen: &mut Screen) -> 
     if let Some(notice) = unoptimized_notice("bench").filter(|_| !matches!(args.command, Clean(_))) {
         screen.print_note(&notice);
     }
+    if let Lookup(lookup) | Batch(BatchBench { lookup, .. }) = &args.command
+        && lookup.compare_plain
+        && common.tls.is_none()
+    {
+        return Err(Failure::usage("--compare-plain compares TLS with plain connections; set --tls"));
+    }
     if matches!(args.command, Lookup(_) | Batch(_) | Resolve(_) | Assign(_) | Import(_)) {
         if args.accept.is_none() {
             prepare::refuse_other_hubs(&common.client()?).await?;
@@ -212,9 +218,6 @@ async fn lookup(
         load.devices,
         batch.unwrap_or(1),
     )?;
-    if args.compare_plain && common.tls.is_none() {
-        return Err(Failure::usage("--compare-plain compares TLS with plain connections; set --tls"));
-    }
     if args.compare_json && (batch.is_some() || common.tls.is_some()) {
         return Err(Failure::usage(
             "--compare-json measures single lookups without TLS; use `berth bench lookup` without --tls",

@@ -177,7 +177,7 @@ async fn agent_follows_moves_and_serves_its_file_after_a_restart() {
     // Device 0 moves only in Azure, and device 1 only in the directory.
     let stale = lookup(&agent, 0).1;
     azure.place_devices(vec![(device(0), HUBS[1].to_owned())]).await;
-    run(&cluster, &format!("device move {} --to {}", device(1), HUBS[1]));
+    run(&cluster, &format!("device move {} --to {} --mapping-only", device(1), HUBS[1]));
     agent.stop();
     let agent = Service::start(&cluster, "agent", &flags).await;
     // A new leader has no budget for Azure at first.

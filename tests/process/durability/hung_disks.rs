@@ -88,6 +88,7 @@ async fn replaced_leader_refuses_lookups_at_once_until_its_disk_returns() {
     let cluster = Cluster::start(binary(), 3, ClusterOptions::production());
     cluster.wait_all_ready().await;
     cluster.cli(0).ok("stamp create s");
+    cluster.cli(0).ok("hub create h.example --stamp s");
     let leader = cluster.leader().await;
     let healthy = (leader + 1) % 3;
     let address = format!("http://{}", cluster.endpoints()[leader]);

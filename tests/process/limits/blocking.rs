@@ -20,6 +20,8 @@ async fn pipe_as_credential_is_refused() {
     cluster.wait_all_ready().await;
     let (cli, pipe) = (cluster.cli(0).env("BERTH_TIMEOUT", "20s"), cluster.path("pipe"));
     make_pipe(&pipe);
+    cli.ok("stamp create s");
+    cli.ok("hub create h.example --stamp s");
     let access = format!("--service-host 127.0.0.1:1 --credential-ref file:{}", pipe.display());
     cli.ok(&format!("scope create 0ne00000001 {access} --read-through true"));
     let output = cli.run("doctor --json");

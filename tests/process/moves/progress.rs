@@ -51,13 +51,10 @@ async fn command_from_device_move_really_moves_the_device() {
     let (azure, cluster) = start().await;
     let (cli, id) = (cluster.cli(0), device(0));
     let moved = cli.run(&format!("device move {id} --to {}", HUBS[1]));
-    assert_eq!(moved.code, Some(0), "{moved:?}");
-    assert_says(&moved.err, &["DPS is not updated"]);
-    let pasted = format!("{} --nudge reprovision", moved.err.lines().last().unwrap().trim());
-    for command in pasted.split(" && ") {
-        let output = cli.run(command.strip_prefix("berth ").unwrap());
-        assert!(output.code == Some(0) && !output.err.contains("warning"), "{command}: {output:?}");
-    }
+    assert_eq!(moved.code, Some(1), "{moved:?}");
+    let command = moved.err.split_once("`berth ").unwrap().1.split_once('`').unwrap().0;
+    let output = cli.run(&format!("{command} --nudge reprovision"));
+    assert!(output.code == Some(0) && !output.err.contains("warning"), "{command}: {output:?}");
     status_when(&cli, 1, |status| status["progress"]["confirmed"] == 1).await;
     azure.wait_until(|status| status["hubs"][1]["connected"] == 1).await;
     assert_eq!(cli.json(&format!("device assign {id} --label ring=1"))["mapping_only"], Value::Null);

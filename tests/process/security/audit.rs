@@ -163,7 +163,7 @@ async fn caller_text_cannot_forge_a_line_or_a_name() {
     let name = operator.json("whoami")["name"].as_str().unwrap().to_owned();
     operator.ok(&format!("migrate create d1 --to {B} --actor anna"));
     cluster.cli(0).ok(&format!("migrate start 1 --accept-no-lever --actor {name}"));
-    operator.ok(&format!("migrate pause 1 --actor {}", "x".repeat(200)));
+    operator.ok(&format!("migrate pause 1 --actor {}", "x".repeat(128)));
     let history = operator.json("migrate status 1").to_string();
     for actor in [format!("{name} (anna)"), format!("anonymous ({name})"), format!("{name} (xxx")] {
         assert!(history.contains(&format!("\"actor\":\"{actor}")), "{actor}: {history}");
@@ -249,7 +249,7 @@ async fn refused_http_request_is_recorded_once_as_its_call() {
         ("anonymous", assign, &large, 401, "UNAUTHENTICATED", "DeviceService/Assign"),
         ("anonymous", release, "{}", 401, "UNAUTHENTICATED", "MigrationService/ReleaseWave"),
         ("anonymous", cordon, "", 401, "UNAUTHENTICATED", "TopologyService/SetState"),
-        ("anonymous", create, "plan_token=1", 401, "UNAUTHENTICATED", "MigrationService/CreateMigration"),
+        ("anonymous", create, "plan=1", 401, "UNAUTHENTICATED", "MigrationService/CreateMigration"),
         ("anonymous", create, "", 401, "UNAUTHENTICATED", "MigrationService/PlanMigration"),
         ("viewer", cordon, "", 403, "PERMISSION_DENIED", "TopologyService/SetState"),
         ("viewer", roll_back, follow, 403, "PERMISSION_DENIED", "MigrationService/RollBackMigration"),
@@ -360,6 +360,8 @@ async fn scheduled_backup_is_recorded() {
     let dir = TempDir::new().unwrap();
     let extra_config = format!("[backup]\nto = {:?}\n", dir.path());
     let cluster = Cluster::start(binary(), 1, ClusterOptions { extra_config, ..ClusterOptions::default() });
+    cluster.wait_all_ready().await;
+    cluster.cli(0).ok("stamp create s");
     wait_for(|| cluster.log(0), json!({ "action": "backup.create", "caller": "berth", "result": "OK" }))
         .await;
 }

@@ -84,7 +84,14 @@ fn reissue_keeps_names_modes_and_foreign_folders() {
     let foreign = contents(&path("web"));
     fs::set_permissions(path("node/tls.key"), Permissions::from_mode(0o640)).unwrap();
 
-    for command in ["renew --host db.example,::1,10.0.0.1", "rotate", "renew", "rotate", "renew", "rotate"] {
+    for command in [
+        "renew --host db.example,::1,10.0.0.1 --accept HOSTS_REMOVED --days 365",
+        "rotate",
+        "renew",
+        "rotate",
+        "renew",
+        "rotate",
+    ] {
         cli.ok(&format!("certs {command} {dir}"));
         let (node, app) = (show(path("node").display()), show(path("app").display()));
         assert_eq!(node[0]["names"], json!(["node.berth.internal", "db.example", "::1", "10.0.0.1"]));

@@ -151,7 +151,7 @@ class Scenario:
     def refused_device_registers(self) -> None:
         berth(f"emulator place {DPS} {DEVICE} {B}")
         self.expect(B)
-        berth(f"device assign {DEVICE} --hub {B}")
+        berth(f"device assign {DEVICE} --hub {B} --mapping-only")
 
     def device_leaves_a_lost_hub(self) -> None:
         berth(f"evacuate {B} --to {A} --source-lost --reason outage --yes")

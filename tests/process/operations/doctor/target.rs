@@ -281,8 +281,7 @@ async fn dropped_telemetry_needs_a_decision() {
     assert!(page.contains(DROPPED) && page.contains("name=\"accepts_risks\""), "{page}");
     let hidden =
         |name| page.split_once(&format!("name=\"{name}\" value=\"")).unwrap().1.split_once('"').unwrap().0;
-    let (token, planned) =
-        (format!("&plan_token={}", hidden("plan_token")), format!("&planned={}", hidden("planned")));
+    let (token, planned) = (format!("&plan={}", hidden("plan")), format!("&planned={}", hidden("planned")));
     for fields in [format!("{token}{planned}"), format!("{token}&accepts_risks=true")] {
         assert!(submit_form(&cluster, &fields).starts_with("HTTP/1.1 400"), "{fields}");
     }
