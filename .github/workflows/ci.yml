@@ -27,7 +27,7 @@ jobs:
     timeout-minutes: 120
     container:
       # The stages install Debian 12 packages. A fixed Rust version keeps new lints from failing old commits.
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       # The tests create namespaces and mount loop devices.
       options: --privileged --init
     steps:
@@ -35,7 +35,7 @@ jobs:
         # The upgrade tests build an earlier commit.
         with: { persist-credentials: false, fetch-depth: 0 }
       - uses: actions/setup-node@v5
-        with: { node-version: 20 }
+        with: { node-version: 26 }
       - uses: mamba-org/setup-micromamba@v2
         with: { init-shell: none }
       - run: apt-get update && apt-get install -y --no-install-recommends python3-pip python3-venv

@@ -17,7 +17,7 @@ jobs:
       - uses: actions/checkout@v5
         with: { persist-credentials: false }
       - uses: actions/setup-node@v5
-        with: { node-version: 20 }
+        with: { node-version: 26 }
       - uses: actions/setup-dotnet@v5
         with: { dotnet-version: 10.0.x }
       - uses: azure/setup-helm@v4

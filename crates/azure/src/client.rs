@@ -136,7 +136,7 @@ struct PreparedRequest {
 struct AttemptError {
     error: AzureError,
     /// The cached `Authorization` header, if Azure rejected it.
-    rejected_header: Option<HeaderValue>,
+    rejected_header: Option<Box<HeaderValue>>,
 }
 
 impl HostClient {
@@ -333,7 +333,7 @@ impl HostClient {
         // IoT Hub may state the delay only in the error message.
         let retry_after = header_delay.or_else(|| error.retry_after());
         self.report_outcome(outgoing, RequestOutcome::Answered { status, retry_after });
-        Err(AttemptError { error, rejected_header: cached_header.filter(|_| status == 401) })
+        Err(AttemptError { error, rejected_header: cached_header.filter(|_| status == 401).map(Box::new) })
     }
 
     /// Returns the `Authorization` header. Bearer tokens require TLS.

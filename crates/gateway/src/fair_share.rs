@@ -29,7 +29,7 @@ impl FairShare {
 
     pub(crate) fn try_acquire(self: &Arc<Self>) -> Option<SharePermit> {
         let add = |held| (held < self.allowance()).then_some(held + 1);
-        self.held.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add).ok()?;
+        self.held.try_update(Ordering::Relaxed, Ordering::Relaxed, add).ok()?;
         let Ok(permit) = Arc::clone(&self.pool).try_acquire_owned() else {
             self.held.fetch_sub(1, Ordering::Relaxed);
             return None;

@@ -141,7 +141,7 @@ pub async fn of_retired_members(term: &Term, groups: &Groups, migration: &Migrat
 
 /// Keeps the warnings current between sweeps. Never returns.
 pub async fn watch(term: &Term, groups: &Groups) {
-    for round in 0_u64.. {
+    for round in 0..=u64::MAX {
         let warnings = find_warnings(term, groups).await;
         let is_seen = term.clock.now_ms() < groups.asked_ms.load(Ordering::Relaxed) + WATCHED_FOR_MS;
         let snapshot = term.directory.newest();

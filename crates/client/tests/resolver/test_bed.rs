@@ -374,7 +374,7 @@ impl LookupService for MockNode {
         let found = self.directory.azure_hubs.lock().unwrap().get(&request.device_id).cloned();
         let failures = &self.directory.unverified_reports;
         let is_unverified =
-            failures.fetch_update(Ordering::SeqCst, Ordering::SeqCst, |left| left.checked_sub(1)).is_ok();
+            failures.try_update(Ordering::SeqCst, Ordering::SeqCst, |left| left.checked_sub(1)).is_ok();
         let finding = match found {
             _ if is_unverified => v1::ReportFinding::NotVerified,
             _ if request.epoch < mapping.epoch => v1::ReportFinding::Stale,

@@ -113,7 +113,7 @@ impl ConcurrencyLimit {
     pub fn try_acquire(self: &Arc<Self>, weight: u32) -> Option<ConcurrencyPermit> {
         let weight = u64::from(weight).min(self.limit);
         let take = |used: u64| used.checked_add(weight).filter(|used| *used <= self.limit);
-        if self.used.fetch_update(Ordering::AcqRel, Ordering::Relaxed, take).is_err() {
+        if self.used.try_update(Ordering::AcqRel, Ordering::Relaxed, take).is_err() {
             self.count_rejection();
             return None;
         }

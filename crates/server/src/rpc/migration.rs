@@ -94,7 +94,7 @@ impl Api {
             write = WriteContext::parse(actor, &request.request_id, &reason, request.validate_only)?;
             // A listed population can be compared with the plan only after staging.
             let members = Members { members: plan.members, digest: plan.digest };
-            spec.planned = Some(members).filter(|_| spec.population == Population::Listed);
+            spec.planned = (spec.population == Population::Listed).then_some(members);
         }
         let (header, migration) = self.propose_creation(&write, spec).await?;
         Ok(Response::new(v1::CreateMigrationResponse { header: Some(header), migration }))

@@ -288,7 +288,7 @@ fn sum_lengths(lengths: &[u8], width: usize) -> usize {
         // 16-bit sums let the compiler vectorize the loop. A sum of 256 lengths cannot overflow.
         lengths.chunks(256).map(|chunk| usize::from(chunk.iter().map(|&l| u16::from(l)).sum::<u16>())).sum()
     } else {
-        lengths.chunks_exact(2).map(|pair| usize::from(u16::from_le_bytes([pair[0], pair[1]]))).sum()
+        lengths.as_chunks().0.iter().map(|pair| usize::from(u16::from_le_bytes(*pair))).sum()
     }
 }
 

@@ -1,7 +1,7 @@
 // Calls a device at its current hub. Needs a running `berth agent`.
 //
-//   npm install ./berth-client-*.tgz azure-iothub typescript@5 @types/node@20
-//   npx tsc service.mts --strict --skipLibCheck --module node16
+//   npm install ./berth-client-*.tgz azure-iothub typescript@7 @types/node@26
+//   npx tsc service.mts --strict --skipLibCheck --module nodenext --types node
 //   node service.mjs DEVICE read|update|method|send
 //
 // IOTHUB_CONNECTION_STRINGS has one connection string for each hub, separated by spaces.

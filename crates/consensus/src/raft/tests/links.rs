@@ -61,7 +61,7 @@ impl Dial for FaultyDial {
             let stream = TcpStream::connect(&addr).await?;
             stream.set_nodelay(true)?;
             let (responses, requests) = stream.into_split();
-            let (delayed, delay_input) = tokio::io::simplex(BUFFER_BYTES);
+            let (delayed, delay_input) = tokio::io::duplex(BUFFER_BYTES);
             tokio::spawn(relay_delayed(responses, delay_input, faults.clone()));
             let stream = Box::new(tokio::io::join(delayed, requests));
             Ok(Box::new(FaultyIo { stream, faults, from, addr }) as Box<dyn PeerIo>)

@@ -119,7 +119,9 @@ fn background_writer_completes_accepted_checkpoints() {
     let writer = CheckpointWriter::start(checkpointer).unwrap();
     let accepted: Vec<_> = (0..50).filter_map(|n| writer.submit(Arc::clone(pages.root()), vec![n])).collect();
     assert!(!accepted.is_empty());
-    let last = accepted.into_iter().map(|outcome| outcome.blocking_recv().unwrap().unwrap()).last().unwrap();
+    let written =
+        Vec::from_iter(accepted.into_iter().map(|outcome| outcome.blocking_recv().unwrap().unwrap()));
+    let last = written.last().unwrap();
     assert_eq!(writer.disk().stats().generation, last.generation);
     let checkpointer = writer.stop().unwrap();
     assert_eq!(checkpointer.disk().stats().checkpoints, last.generation);

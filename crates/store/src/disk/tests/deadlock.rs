@@ -56,8 +56,7 @@ impl SlowDisk {
     fn write_buffer(&self) {
         let dequeue = |queued: usize| (queued > BUFFERS_BEHIND).then(|| queued - 1);
         let may_write = || {
-            !self.awaits_truncation.load(Relaxed)
-                && self.queued.fetch_update(Relaxed, Relaxed, dequeue).is_ok()
+            !self.awaits_truncation.load(Relaxed) && self.queued.try_update(Relaxed, Relaxed, dequeue).is_ok()
         };
         if !self.wait_while_writer_runs(WRITER_WAITS, may_write) {
             self.queued.fetch_sub(1, Relaxed);

@@ -174,11 +174,11 @@ pub(super) fn spend_budgets(leader: &Leader, case: &Case) {
         Budget::Spent => while gate.reserve().is_ok() {},
     };
     let snapshot = leader.term.directory.newest();
-    for index in 0..SCOPES.len() {
-        spend(leader.term.azure.dps_gate(scope(snapshot.topology(), index)), case.scopes[index].budget);
+    for (index, state) in case.scopes.iter().enumerate() {
+        spend(leader.term.azure.dps_gate(scope(snapshot.topology(), index)), state.budget);
     }
-    for index in 0..HUBS.len() {
-        spend(leader.term.azure.registry_gate(hub(snapshot.topology(), index)), case.hubs[index].budget);
+    for (index, state) in case.hubs.iter().enumerate() {
+        spend(leader.term.azure.registry_gate(hub(snapshot.topology(), index)), state.budget);
     }
 }
 
