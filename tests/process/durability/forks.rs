@@ -226,8 +226,8 @@ async fn wrong_replica_is_found_under_load_and_stops_serving() {
     let caller = Caller::new(&Vec::from_iter(cluster.nodes.iter().map(|node| node.addresses().client)));
     caller.create_hubs(2).await;
     let load = async {
-        for count in 0.. {
-            try_write(&caller, 1, DEVICE, count % 2).await;
+        for hub in [0, 1].into_iter().cycle() {
+            try_write(&caller, 1, DEVICE, hub).await;
         }
     };
     let differing = async |node: usize| {
