@@ -14,11 +14,11 @@ pub enum Condition {
     TooLarge,
     /// The token is invalid, has expired or lacks a permission.
     Unauthorized,
-    /// A rate or memory limit was reached. SDKs retry.
+    /// A rate or memory limit was reached. The SDKs for .NET and Java do not retry.
     Throttled,
-    /// The operation timed out. SDKs retry.
+    /// The operation timed out.
     Timeout,
-    /// The server failed. SDKs retry.
+    /// The server failed.
     Internal,
     /// A field has an invalid value.
     InvalidField,

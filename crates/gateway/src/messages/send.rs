@@ -179,13 +179,18 @@ impl<'a> MessageSend<'a> {
     /// Takes a slot of `destination` and frees any other slot.
     async fn reserve(&self, destination: Destination) -> Result<(), Refusal> {
         let held = self.slot.lock().take().filter(|slot| *slot.destination() == destination);
+        // A busy hub then needs about as long again. A later send would time out there, with an unknown outcome.
+        let patience = self.arrived + (self.deadline - self.arrived) / 2;
         let slot = match held {
             Some(slot) => slot,
-            None => self.shares.acquire(self.delivery.link, destination.clone()).await.ok_or_else(|| {
-                self.proxy.metrics.record_shed("messages");
-                let problem = format!("too many messages are waiting for {destination} (limits.messages)");
-                not_queued(Condition::Throttled, problem)
-            })?,
+            None => self.shares.acquire(self.delivery.link, destination.clone(), patience).await.ok_or_else(
+                || {
+                    self.proxy.metrics.record_shed("messages");
+                    let problem =
+                        format!("too many messages are waiting for {destination} (limits.messages)");
+                    not_queued(Condition::Throttled, problem)
+                },
+            )?,
         };
         *self.slot.lock() = Some(slot);
         Ok(())
@@ -239,6 +244,9 @@ impl<'a> MessageSend<'a> {
         self.is_sending.store(true, Ordering::Relaxed);
         let sent = connection.send(self.delivery.message.clone(), timeout, &self.proxy.metrics).await;
         self.is_sending.store(false, Ordering::Relaxed);
+        if let Some(slot) = self.slot.lock().as_ref().filter(|_| sent.is_ok()) {
+            slot.note_accepted();
+        }
         let result = sent.map_err(|(error, diagnosis)| AttemptError::Hub(error, diagnosis));
         let outcome = result.as_ref().map_or_else(|failure| outcome_label(failure.seen()), |()| "ok");
         self.proxy.metrics.record_hub_request(Operation::SendMessage, outcome);

@@ -5,8 +5,8 @@ use std::collections::HashMap;
 use std::fmt;
 use std::pin::pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use tokio::sync::{Notify, Semaphore};
@@ -64,6 +64,8 @@ struct Share {
     released: Arc<Notify>,
     /// Set when a wait times out, until half of the slots are free. Excess messages then fail without waiting.
     is_stalled: AtomicBool,
+    /// The messages that the hub has accepted. A timeout also frees a slot, but is no progress.
+    accepted: AtomicU64,
 }
 
 /// One message's part of a share. Dropping it frees the slot.
@@ -72,6 +74,7 @@ pub(super) struct Slot<'a> {
     owner: &'a CreditShares,
     link: u64,
     destination: Destination,
+    share: Arc<Share>,
     permit: Option<SharePermit>,
 }
 
@@ -81,26 +84,44 @@ impl CreditShares {
     }
 
     /// Returns `None` if no slot becomes free in time.
-    pub(super) async fn acquire(&self, link: u64, destination: Destination) -> Option<Slot<'_>> {
-        let (mut slot, share) = self.register(link, destination);
+    ///
+    /// A hub above its quota answers slowly, and some SDKs do not retry a rejected message. So until `patience` ends, a wait
+    /// in which the hub has accepted a message does not count.
+    pub(super) async fn acquire(
+        &self,
+        link: u64,
+        destination: Destination,
+        patience: Instant,
+    ) -> Option<Slot<'_>> {
+        let mut slot = self.register(link, destination);
+        let share = Arc::clone(&slot.share);
         if share.slots.has_ample_room() {
             share.is_stalled.store(false, Ordering::Relaxed);
         }
         if share.is_stalled.load(Ordering::Relaxed) {
             slot.permit = share.slots.try_acquire();
-        } else {
-            let mut wait = pin!(share.wait_for_slot());
-            for _ in 0..WAITS_MAX {
-                let settled = self.links.lock().get(&link).map_or(0, |link| link.settled);
-                slot.permit = timeout(SHORT_TIMEOUT, &mut wait).await.ok();
-                let is_stalled = share.is_stalled.load(Ordering::Relaxed);
-                if slot.permit.is_some() || is_stalled || self.blocks_link(link, &slot.destination, settled) {
-                    break;
-                }
-            }
-            share.is_stalled.fetch_or(slot.permit.is_none(), Ordering::Relaxed);
+            return slot.permit.is_some().then_some(slot);
         }
-        slot.permit.is_some().then_some(slot)
+        let mut wait = pin!(share.wait_for_slot());
+        let mut waits = 0;
+        while waits < WAITS_MAX {
+            let settled = self.links.lock().get(&link).map_or(0, |link| link.settled);
+            let accepted = share.accepted.load(Ordering::Relaxed);
+            slot.permit = timeout(SHORT_TIMEOUT, &mut wait).await.ok();
+            if slot.permit.is_some() {
+                return Some(slot);
+            }
+            if share.accepted.load(Ordering::Relaxed) > accepted && Instant::now() < patience {
+                continue;
+            }
+            if share.is_stalled.load(Ordering::Relaxed) || self.blocks_link(link, &slot.destination, settled)
+            {
+                break;
+            }
+            waits += 1;
+        }
+        share.is_stalled.store(true, Ordering::Relaxed);
+        None
     }
 
     pub(super) fn is_stalled(&self, link: u64, destination: Destination) -> bool {
@@ -122,7 +143,7 @@ impl CreditShares {
         2 * slots >= self.link_credit || (4 * credit >= 3 * self.link_credit && link.settled > settled_before)
     }
 
-    fn register(&self, link: u64, destination: Destination) -> (Slot<'_>, Arc<Share>) {
+    fn register(&self, link: u64, destination: Destination) -> Slot<'_> {
         let mut links = self.links.lock();
         let Link { free, released, shares, .. } = links.entry(link).or_insert_with(|| Link {
             free: Arc::new(Semaphore::new(self.link_credit)),
@@ -136,11 +157,12 @@ impl CreditShares {
                 queue: Default::default(),
                 released: Arc::clone(released),
                 is_stalled: AtomicBool::new(false),
+                accepted: AtomicU64::new(0),
             };
             ShareEntry { share: Arc::new(share), messages: 0 }
         });
         entry.messages += 1;
-        (Slot { owner: self, link, destination, permit: None }, Arc::clone(&entry.share))
+        Slot { owner: self, link, destination, share: Arc::clone(&entry.share), permit: None }
     }
 }
 
@@ -160,6 +182,11 @@ impl Share {
 impl Slot<'_> {
     pub(super) fn destination(&self) -> &Destination {
         &self.destination
+    }
+
+    /// Moving devices have no common hub, so one arrival says nothing about the others.
+    pub(super) fn note_accepted(&self) {
+        self.share.accepted.fetch_add(u64::from(self.destination.hub().is_some()), Ordering::Relaxed);
     }
 }
 
@@ -211,10 +238,11 @@ mod tests {
     #[tokio::test]
     async fn stalled_share_rejects_at_once_and_spares_others() {
         let shares = CreditShares::new(2);
-        let try_now = |link, to| shares.acquire(link, to).now_or_never().map(|slot| slot.is_some());
-        let held = shares.acquire(1, Destination::Moving).await.unwrap();
+        let try_now =
+            |link, to| shares.acquire(link, to, Instant::now()).now_or_never().map(|slot| slot.is_some());
+        let held = shares.acquire(1, Destination::Moving, Instant::now()).await.unwrap();
         assert_eq!(try_now(1, Destination::Moving), None);
-        assert!(shares.acquire(1, Destination::Moving).await.is_none());
+        assert!(shares.acquire(1, Destination::Moving, Instant::now()).await.is_none());
         assert_eq!(try_now(1, Destination::Moving), Some(false));
         assert_eq!(try_now(2, Destination::Moving), Some(true));
         assert_eq!(try_now(1, Destination::Hub("hub".into())), Some(true));
@@ -225,7 +253,7 @@ mod tests {
     /// Fills a link of 16 with 13 messages for one hub. Returns how many of them the first wait has rejected.
     async fn rejected_after_one_wait(is_other_hub_answering: bool) -> usize {
         let shares = CreditShares::new(16);
-        let acquire = |hub: &str| shares.acquire(1, Destination::Hub(hub.into()));
+        let acquire = |hub: &str| shares.acquire(1, Destination::Hub(hub.into()), Instant::now());
         let mut others = vec![acquire("b").await, acquire("b").await, acquire("b").await];
         let mut messages = FuturesUnordered::from_iter((0..13).map(|_| acquire("a")));
         let mut results = Vec::new();
@@ -243,6 +271,29 @@ mod tests {
     #[tokio::test]
     async fn hub_that_fills_the_link_beside_a_working_one_gets_one_wait() {
         assert_eq!(rejected_after_one_wait(true).await, 6);
+    }
+
+    /// Returns true if the last of five messages gets a slot, while the hub accepts two messages a second.
+    async fn outlasts_a_busy_hub(patience: Duration) -> bool {
+        let shares = CreditShares::new(2);
+        let patience = Instant::now() + patience;
+        let send = async || {
+            let slot = shares.acquire(1, Destination::Hub("hub".into()), patience).await?;
+            tokio::time::sleep(SHORT_TIMEOUT * 4 / 10).await;
+            slot.note_accepted();
+            Some(())
+        };
+        futures_util::future::join_all((0..5).map(|_| send())).await.iter().all(Option::is_some)
+    }
+
+    #[tokio::test]
+    async fn message_waits_for_a_hub_that_makes_progress() {
+        assert!(outlasts_a_busy_hub(60 * SHORT_TIMEOUT).await);
+    }
+
+    #[tokio::test]
+    async fn progress_of_a_hub_does_not_outlast_a_message() {
+        assert!(!outlasts_a_busy_hub(Duration::ZERO).await);
     }
 
     #[tokio::test]

@@ -1,6 +1,7 @@
 //! Bursts of messages with the default limits, at S3 hubs that enforce their quotas.
 
 use berth_emulator::{Command, SendInterruption, Tier};
+use futures_util::{StreamExt, stream};
 
 use super::*;
 use crate::bed::helpers::{A, B};
@@ -37,6 +38,21 @@ async fn broadcast_outlasts_a_pause_of_its_hubs() {
         set_latency(&test, 100).await;
     };
     let (results, ()) = tokio::join!(sends, recover);
+    assert_eq!(results.iter().filter(|result| result.is_err()).count(), 0);
+    test.stop().await;
+}
+
+/// One unit accepts 83 messages a second, after a burst.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "takes half a minute; `.ci/run soak` runs it"]
+async fn hub_above_its_quota_gets_every_message() {
+    let count = 7_000;
+    let azure = emulator().edit(|config| config.hubs[0].tier = Tier::S3);
+    let test = GatewayTest::on(AzureBed::real_time(azure, 1).await, |_| ()).await;
+    test.bed.seed_and_assign("a-", A, count).await;
+    let app = connect(&test.gateway).await;
+    let sends = stream::iter(ids("a-", count)).map(|id| send(&app, &id, "update"));
+    let results: Vec<_> = sends.buffer_unordered(512).collect().await;
     assert_eq!(results.iter().filter(|result| result.is_err()).count(), 0);
     test.stop().await;
 }
