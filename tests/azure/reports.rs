@@ -8,6 +8,7 @@ mod copies;
 mod departures;
 mod dps_fallback;
 mod group_pages;
+mod mass_moves;
 mod offline;
 mod read_through;
 mod repeats;

@@ -10,6 +10,7 @@ pub mod enrolled_ids;
 pub mod epoch_cache;
 pub mod group_index;
 pub(crate) mod held_writes;
+pub(crate) mod listing_schedule;
 pub mod repeats;
 mod rows;
 pub(crate) mod sweep_results;
@@ -32,6 +33,7 @@ use crate::term::enrolled_ids::EnrolledIds;
 use crate::term::epoch_cache::EpochCache;
 use crate::term::group_index::GroupIndex;
 use crate::term::held_writes::HeldWrites;
+use crate::term::listing_schedule::Schedule;
 use crate::term::repeats::Repeats;
 use crate::term::sweep_results::SweepResults;
 
@@ -42,6 +44,7 @@ pub struct Term {
     pub(crate) absences: Absences,
     pub(crate) held_writes: Mutex<HeldWrites>,
     pub(crate) repeats: Mutex<Repeats>,
+    pub(crate) listings: Mutex<std::collections::BTreeMap<berth_core::ScopeNo, Schedule>>,
     pub sweep_results: Mutex<SweepResults>,
     pub group_index: GroupIndex,
     /// The time of the registration that a single read of each device has last shown.
@@ -71,6 +74,7 @@ impl Term {
             node: Arc::clone(node),
             held_writes: Mutex::default(),
             repeats: Mutex::default(),
+            listings: Mutex::default(),
             sweep_results: Mutex::default(),
             group_index: GroupIndex::default(),
             records: Mutex::default(),

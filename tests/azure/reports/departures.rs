@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use berth_emulator::Clock;
+use berth_emulator::{Clock, Command};
 
 use crate::bed::helpers::{A, B, units};
-use crate::bed::{AzureBed, SCOPE};
+use crate::bed::{AzureBed, HUBS, SCOPE, SECOND_DPS, SECOND_SCOPE};
 
 const READS: &str = "dps.registration.get";
 
@@ -43,6 +43,48 @@ async fn devices_that_leave_during_the_outage_are_followed() {
     bed.pass_minutes(1, 2).await;
     bed.place_all(&units(200)[100..], B).await;
     bed.soon(5, async || bed.are_at(&units(200), Some(B))).await;
+    bed.stop().await;
+}
+
+#[tokio::test]
+async fn reads_during_an_outage_keep_no_later_report_out_of_the_backlog() {
+    let bed = with_dead_hub(100).await;
+    bed.soon(5, async || bed.are_at(&units(100), Some(B))).await;
+    bed.set_outage(A, false).await;
+    bed.pass_minutes(3, 5).await;
+    bed.place_all(&units(200)[100..], B).await;
+    bed.report_at_once(&units(200)[100..]).await;
+    bed.soon(1, async || bed.are_at(&units(200), Some(B))).await;
+    bed.stop().await;
+}
+
+#[tokio::test]
+async fn outage_of_another_scope_stops_no_sample() {
+    let bed = AzureBed::with_individuals(200).await;
+    bed.add_second_scope().await;
+    let (dps, hub, prefix) = (SECOND_DPS.to_owned(), A.to_owned(), "other-".to_owned());
+    bed.run(Command::Seed { dps, hub, prefix, registration_prefix: None, first: 0, count: 200 }).await;
+    bed.assign_in(SECOND_SCOPE, "other-", A, 200).await;
+    bed.set_outage(SECOND_DPS, true).await;
+    bed.set_outage(A, true).await;
+    bed.pass_minutes(4, 5).await;
+    bed.place_all(&units(150), B).await;
+    bed.within(6, async || bed.are_at(&units(150), Some(B))).await;
+    bed.stop().await;
+}
+
+#[tokio::test]
+async fn staged_members_are_followed() {
+    let bed = AzureBed::with_individuals(100).await;
+    let third = HUBS[2];
+    bed.berth(&format!("scope update {SCOPE} --linked-hub {A} --linked-hub {B} --linked-hub {third}")).await;
+    bed.berth(&format!("migrate create --from {A} --to {third}")).await;
+    bed.berth("migrate stage 1").await;
+    bed.reach(berth_proto::v1::MigrationPhase::Staged).await;
+    bed.clock.advance(Duration::from_secs(90));
+    bed.place_all(&units(60), B).await;
+    bed.set_outage(A, true).await;
+    bed.soon(5, async || bed.are_at(&units(60), Some(B))).await;
     bed.stop().await;
 }
 

@@ -126,16 +126,28 @@ async fn backlog_starts_a_listing_that_is_no_sweep() {
 #[tokio::test]
 async fn fruitless_listing_delays_the_next_one() {
     let (bed, devices) = rested(240).await;
-    bed.run(Command::QueryLag { hub: DPS.to_owned(), ms: 3_600_000 }).await;
-    bed.place_all(&devices, B).await;
+    bed.delete_identities(&devices, A).await;
     let before = calls(&bed);
     for (flood, pages, pause) in [(&devices[..80], 3, 1), (&devices[80..160], 3, 10), (&devices[160..], 6, 0)]
     {
         bed.report_at_once(flood).await;
-        bed.soon(1, async || bed.are_at(flood, Some(B))).await;
+        bed.pass_minutes(1, 1).await;
         assert_eq!(calls_since(&bed, before).1, pages);
         bed.pass_minutes(pause, 30).await;
     }
+    bed.stop().await;
+}
+
+#[tokio::test]
+async fn pages_that_lag_for_an_hour_cost_fewer_calls_than_the_moves() {
+    let (bed, devices) = rested(240).await;
+    bed.run(Command::QueryLag { hub: DPS.to_owned(), ms: 3_600_000 }).await;
+    bed.place_all(&devices, B).await;
+    let before = calls(&bed);
+    bed.report_at_once(&devices).await;
+    bed.soon(1, async || bed.are_at(&devices, Some(B))).await;
+    let (reads, pages) = calls_since(&bed, before);
+    assert!(reads == 240 && pages < 24, "{reads} reads, {pages} pages");
     bed.stop().await;
 }
 

@@ -346,6 +346,7 @@ impl AzureApi for HttpAzureApi {
                 Ok(GroupRow {
                     name: group.enrollment_group_id.to_string(),
                     is_disabled: group.provisioning_status == Some(ProvisioningStatus::Disabled),
+                    updated: crate::timestamp(group.last_updated_date_time_utc),
                     initial_twin: Arc::new(TwinValues::initial(group.initial_twin.as_ref())),
                     policy: group_policy(group),
                     newer_fields: group

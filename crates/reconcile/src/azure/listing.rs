@@ -66,6 +66,7 @@ impl EnrollmentRow {
 pub struct GroupRow {
     pub name: String,
     pub is_disabled: bool,
+    pub updated: Option<berth_core::Timestamp>,
     pub initial_twin: Arc<TwinValues>,
     /// The fields that an update with `az` erases, because its API version lacks them.
     pub newer_fields: Vec<String>,

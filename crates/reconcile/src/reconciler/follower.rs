@@ -54,7 +54,7 @@ impl Reconciler {
         let key = (scope, report_rank(snapshot, mapping));
         let verification = self.exhausted_scopes.lock().answer(leadership, key, Instant::now())?;
         self.metrics.record_unforwarded_report();
-        if may_join_backlog(mapping) {
+        if may_join_backlog(snapshot.migrations(), mapping) {
             self.pass_on(device, mapping.epoch);
         }
         Some(verification)

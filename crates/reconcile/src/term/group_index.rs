@@ -64,6 +64,10 @@ impl GroupIndex {
         self.settings.lock().get(&scope).cloned()
     }
 
+    pub(crate) fn group_count(&self, scope: ScopeNo) -> Option<u64> {
+        self.settings.lock().get(&scope).map(|groups| groups.len() as u64)
+    }
+
     /// Returns the [`id_hash`] of the group's name.
     pub fn group_of(&self, scope: ScopeNo, id: &RegistrationId) -> Option<u64> {
         self.groups.lock().get(&key(scope, id.as_str())).copied()

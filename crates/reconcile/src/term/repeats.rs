@@ -105,6 +105,7 @@ pub(crate) struct Repeats {
     stalls: BTreeMap<Lane, Duration>,
     /// The entries of `by_device` that are [`Work::Backlog`]. They have a limit of their own.
     backlog_len: usize,
+    down_hubs: BTreeSet<HubNo>,
 }
 
 impl Repeats {

@@ -3,7 +3,7 @@
 use berth_core::reconcile::{
     Identities, JudgeInput, ObservedRegistration, Twins, VerifyTrigger, judge_group_row,
 };
-use berth_core::{Assign, Command, DeviceId, Epoch, Rejection, Scope, Timestamp};
+use berth_core::{Assign, Command, DeviceId, Epoch, Rejection, Scope, ScopeNo, Timestamp};
 use berth_store::machine::Snapshot;
 
 use super::Term;
@@ -43,6 +43,14 @@ impl Term {
     pub(crate) fn note_record(&self, device: &DeviceId, epoch: Epoch, registration: &ObservedRegistration) {
         if let Some(registered) = registration.updated() {
             self.records.lock().put(device.clone(), epoch, registered, RECORD_KEPT_MS, self.clock.now_ms());
+        }
+    }
+
+    /// Counts a change of hub that a single read has found. Its record stays remembered, so that a lagging page shows itself.
+    pub(crate) fn note_move(&self, scope: ScopeNo, device: &DeviceId, before: Epoch, after: Epoch) {
+        if let Some(registered) = self.recorded_at(device, before) {
+            self.records.lock().put(device.clone(), after, registered, RECORD_KEPT_MS, self.clock.now_ms());
+            self.listings.lock().entry(scope).or_default().note_move();
         }
     }
 

@@ -41,7 +41,8 @@ impl Verifier {
         let has_stayed = self.unmoved.lock().get(device, epoch, clock.now_ms()).is_some();
         // Apps keep reporting deleted devices, and DPS bills each read. The backlog therefore omits a device that is
         // proven absent, or whose record showed no move in the last hour. A new epoch makes the report outdated.
-        if mapping.epoch == epoch && !has_stayed && self.standing_proof(device, epoch).is_none() {
+        let may_join = may_join_backlog(self.term.directory.newest().migrations(), &mapping);
+        if may_join && mapping.epoch == epoch && !has_stayed && self.standing_proof(device, epoch).is_none() {
             // DPS shows a move late. An earlier read could miss it, and keep the device out of the backlog for an hour.
             let due = clock.monotonic() + Duration::from_millis(DPS_LAG_MS);
             self.term.repeats.lock().add_to_backlog(device, &mapping, MoveSign::Report, due);
@@ -66,7 +67,11 @@ impl Verifier {
     pub(super) fn start_backlog_check(&self, device: DeviceId, mapping: &Mapping, sign: MoveSign) -> bool {
         let epoch = mapping.epoch;
         let snapshot = self.term.directory.newest();
-        let (Ok(scope), true) = (served_scope(&snapshot, mapping), may_join_backlog(mapping)) else {
+        // A hub that has returned answers "not found" again, so apps report the devices that have left it.
+        let has_returned = sign == MoveSign::Outage
+            && mapping.hub.is_none_or(|hub| !self.term.repeats.lock().down_hubs().contains(&hub));
+        let is_wanted = !has_returned && may_join_backlog(snapshot.migrations(), mapping);
+        let Some(scope) = served_scope(&snapshot, mapping).ok().filter(|_| is_wanted) else {
             self.term.repeats.lock().cancel(&device);
             return true;
         };
@@ -84,11 +89,12 @@ impl Verifier {
             match verifier.follow_record(&device, epoch, sign, LEFTOVER).await {
                 // The queue has scheduled the next attempt.
                 Ok(RecordCheck::Assigning) | Err(_) => return,
-                Ok(RecordCheck::Repaired) => {}
-                Ok(RecordCheck::Kept | RecordCheck::NoHub) => {
+                // No app has missed a device that an outage has queued, and it may well move afterwards.
+                Ok(RecordCheck::Kept | RecordCheck::NoHub) if sign == MoveSign::Report => {
                     let now_ms = verifier.term.clock.now_ms();
                     verifier.unmoved.lock().put(device.clone(), epoch, (), UNMOVED_TTL_MS, now_ms);
                 }
+                Ok(_) => {}
             }
             verifier.term.repeats.lock().leave_backlog(&device);
         });

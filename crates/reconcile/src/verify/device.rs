@@ -376,8 +376,13 @@ impl Verifier {
         } else {
             "repaired to match Azure"
         };
+        let hub = assign.hub.as_ref().and_then(|name| query.snapshot.topology().resolve_hub(name));
+        let has_moved = hub.zip(query.mapping.hub).is_some_and(|(hub, mapped)| hub.no != mapped);
         match self.term.propose(reason, Command::Assign(assign)).await? {
             Ok(Outcome::Assigned { epoch, .. }) => {
+                if has_moved {
+                    self.term.note_move(query.scope.no, &query.device, query.mapping.epoch, epoch);
+                }
                 // Reports for the new epoch need no further query.
                 let (absence, ttl_ms) = match theirs.status {
                     None | Some(Status::Assigned) => (None, CONFIRMED_TTL_MS),

@@ -1,114 +1,140 @@
-//! Lists a scope's groups when that costs no more than its backlog, and repairs the mappings from the rows.
+//! Lists a scope's groups when [that pays](crate::term::listing_schedule), and repairs the mappings from the rows.
 //!
 //! An operator can point a whole group at another hub. One page then shows 100 moves for the price of one read. This is no
 //! sweep: it verifies no suspect, lists no drift and concludes nothing from a missing row.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Duration;
 
 use berth_core::migration::MigrationSpec;
-use berth_core::{Backoff, RepairRule, Scope, ScopeNo};
+use berth_core::{RepairRule, Scope, ScopeNo};
 use parking_lot::Mutex;
 
 use crate::azure::gate::Priority;
-use crate::azure::listing::{EXPECTED_PAGE_ROWS, Listing};
+use crate::azure::listing::{EXPECTED_PAGE_ROWS, Listing, RegistrationRow};
 use crate::azure::pages::Pages;
 use crate::outcome::QueryResult;
 use crate::term::Term;
-
-/// The waits after listings that have cost more than single reads would, as when apps call many deleted devices.
-const FRUITLESS_DELAYS: Backoff = Backoff::new(Duration::from_mins(10), Duration::from_hours(24));
+use crate::term::listing_schedule::{Cost, Extent, Tally};
 
 #[derive(Clone)]
 pub(super) struct GroupListings {
     term: Arc<Term>,
-    scopes: Arc<Mutex<BTreeMap<ScopeNo, Schedule>>>,
-}
-
-#[derive(Default)]
-struct Schedule {
-    is_running: bool,
-    /// The monotonic time before which no listing starts.
-    not_before: Duration,
-    fruitless: u32,
-}
-
-#[derive(Default)]
-struct Tally {
-    pages: usize,
-    repaired: usize,
+    /// The number of each scope's groups at its last listing.
+    group_counts: Arc<Mutex<BTreeMap<ScopeNo, u64>>>,
 }
 
 impl GroupListings {
     pub(super) fn new(term: Arc<Term>) -> Self {
-        Self { term, scopes: Arc::default() }
+        Self { term, group_counts: Arc::default() }
     }
 
     pub(super) fn start_due(&self) {
         let snapshot = self.term.directory.newest();
-        for scope in snapshot.topology().scopes().filter(|scope| scope.has_dps()) {
-            let backlog = self.term.repeats.lock().backlog_in(scope.no) as u64;
-            // A page costs as much as one single read, so a listing pays only if the backlog has a device for each page.
-            // A scope with the rule `enforce` adopts no hub from DPS, so none of its rows could repair a mapping.
-            if backlog == 0
-                || scope.repair == RepairRule::Enforce
-                || backlog < self.expected_pages(scope, snapshot.scope_devices(scope.no))
-            {
-                continue;
-            }
-            let mut scopes = self.scopes.lock();
-            let schedule = scopes.entry(scope.no).or_default();
-            if !schedule.is_running && schedule.not_before <= self.term.clock.monotonic() {
-                schedule.is_running = true;
-                self.term.spawn("group-listing", self.clone().run(scope.clone()));
+        let now = self.term.clock.monotonic();
+        // A scope with the rule `enforce` adopts no hub from DPS, so none of its rows could repair a mapping.
+        for scope in snapshot
+            .topology()
+            .scopes()
+            .filter(|scope| scope.has_dps() && scope.repair != RepairRule::Enforce)
+        {
+            let backlog = self.backlog(scope);
+            let has_dead_hub = !self.term.repeats.lock().down_hubs().is_empty();
+            let cost = self.cost(scope, snapshot.scope_devices(scope.no));
+            let extent = self.term.listings.lock().entry(scope.no).or_default().start(
+                now,
+                backlog,
+                cost,
+                has_dead_hub,
+            );
+            if let Some(extent) = extent {
+                self.term.spawn("group-listing", self.clone().run(scope.clone(), extent));
             }
         }
     }
 
+    fn backlog(&self, scope: &Scope) -> u64 {
+        self.term.repeats.lock().backlog_in(scope.no) as u64
+    }
+
     /// A listing does not state its length. Until a sweep or a scan has counted the enrollments, any device may be in a
-    /// group.
-    fn expected_pages(&self, scope: &Scope, devices: u64) -> u64 {
+    /// group. Until the groups are counted, a paid listing may read their list.
+    fn cost(&self, scope: &Scope, devices: u64) -> Cost {
         let individuals = self.term.enrolled(scope.no).map_or(0, |ids| ids.enrollments);
-        let groups = self.term.group_index.settings(scope.no).map_or(1, |groups| groups.len() as u64);
+        let pages = devices.saturating_sub(individuals) / EXPECTED_PAGE_ROWS;
+        let listed = self.group_counts.lock().get(&scope.no).copied();
+        let groups = self.term.group_index.group_count(scope.no).or(listed);
         // One page lists the groups, and each group ends with a partial one.
-        1 + groups + devices.saturating_sub(individuals) / EXPECTED_PAGE_ROWS
+        Cost {
+            all: 1 + groups.unwrap_or(1) + pages,
+            one_group: groups.map_or(0, |groups| 2 + pages / groups.max(1)),
+        }
     }
 
-    async fn run(self, scope: Scope) {
+    async fn run(self, scope: Scope, extent: Extent) {
         let mut tally = Tally::default();
-        let problem = self.list(&scope, &mut tally).await.err().map(|error| error.problem);
-        let Tally { pages, repaired } = tally;
-        tracing::info!(scope = %scope.name, pages, repaired, problem, "listed the groups for a backlog of checks");
-        let mut scopes = self.scopes.lock();
-        let schedule = scopes.entry(scope.no).or_default();
-        *schedule = if repaired >= pages.max(1) {
-            Schedule::default()
-        } else {
-            let not_before = self.term.clock.monotonic() + FRUITLESS_DELAYS.delay(schedule.fruitless);
-            Schedule { is_running: false, not_before, fruitless: schedule.fruitless + 1 }
-        };
+        let problem = self.list(&scope, extent, &mut tally).await.err().map(|error| error.problem);
+        let Tally { pages, repaired, lags, .. } = tally;
+        tracing::info!(scope = %scope.name, pages, repaired, lags, problem, "listed the groups for a backlog of checks");
+        self.term.listings.lock().entry(scope.no).or_default().finish(
+            self.term.clock.monotonic(),
+            extent,
+            &tally,
+        );
     }
 
-    async fn list(&self, scope: &Scope, tally: &mut Tally) -> QueryResult<()> {
+    async fn list(&self, scope: &Scope, extent: Extent, tally: &mut Tally) -> QueryResult<()> {
         let term = &self.term;
         let mut groups = Vec::new();
         let mut pages = term.azure.list_groups(scope, Priority::Patient);
         while let Some(page) = self.next_page(&mut pages, tally).await? {
             groups.extend(page.rows);
         }
+        self.group_counts.lock().insert(scope.no, groups.len() as u64);
+        // Pointing a group at another hub changes it.
+        groups.sort_by_key(|group| Reverse(group.updated));
+        let cost = self.cost(scope, term.directory.newest().scope_devices(scope.no));
+        let is_paid = |tally: &Tally| {
+            term.listings.lock().get(&scope.no).is_some_and(|schedule| schedule.can_pay(tally))
+        };
         for group in groups {
+            if extent == Extent::Paid && self.backlog(scope) < cost.one_group {
+                break;
+            }
             let mut pages = term.azure.list_registrations(scope, &group.name, Priority::Patient);
-            while let Some(page) = self.next_page(&mut pages, tally).await? {
-                let snapshot = term.directory.newest();
-                // An operator can change the scope's rule during a long listing.
-                let Some(scope) = snapshot.topology().scope(scope.no) else { return Ok(()) };
-                let repairs = page.rows.iter().filter_map(|row| term.judge_group_row(&snapshot, scope, row));
-                let (stored, _) = term.commit_rows(repairs.collect(), |assign| assign).await;
-                tally.repaired += stored.len();
+            while extent == Extent::Full || is_paid(tally) {
+                let Some(page) = self.next_page(&mut pages, tally).await? else { break };
+                if !self.apply_page(scope.no, &page.rows, tally).await {
+                    return Ok(());
+                }
             }
         }
         Ok(())
+    }
+
+    /// Returns false if the scope is gone.
+    async fn apply_page(&self, scope: ScopeNo, rows: &[RegistrationRow], tally: &mut Tally) -> bool {
+        let term = &self.term;
+        let snapshot = term.directory.newest();
+        // An operator can change the scope's rule during a long listing.
+        let Some(scope) = snapshot.topology().scope(scope) else { return false };
+        let down_hubs = term.repeats.lock().down_hubs().clone();
+        let mut repairs = Vec::new();
+        for row in rows {
+            let Ok(Some(mapping)) = snapshot.device(&row.device) else { continue };
+            if row.state.assigned_hub(snapshot.topology(), &row.device) == mapping.hub {
+                term.repeats.lock().note_stay(&row.device, scope.no);
+            } else if let Some(assign) = term.judge_group_row(&snapshot, scope, row) {
+                repairs.push((assign, mapping.hub.is_some_and(|hub| down_hubs.contains(&hub))));
+            } else {
+                tally.lags |= row.state.updated() < term.recorded_at(&row.device, mapping.epoch);
+            }
+        }
+        let (stored, _) = term.commit_rows(repairs, |(assign, _)| assign).await;
+        tally.repaired += stored.len() as u64;
+        tally.departed += stored.iter().filter(|(_, has_departed)| *has_departed).count() as u64;
+        true
     }
 
     /// Like a sweep, the listing leaves most of the budget to an evacuation.
@@ -121,7 +147,7 @@ impl GroupListings {
             self.term.azure.sleep(error.retry_after).await?;
         }
         let page = pages.next().await?;
-        tally.pages += usize::from(page.is_some());
+        tally.pages += u64::from(page.is_some());
         Ok(page)
     }
 }

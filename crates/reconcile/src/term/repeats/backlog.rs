@@ -1,7 +1,9 @@
 //! The part of the queue for devices that may have moved: those of refused reports, and those of a hub that is down.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
+use berth_core::migration::{Member, Migrations};
 use berth_core::{DeviceId, HubNo, Mapping, ScopeNo, Status};
 
 use super::{Lane, Repeats, Work};
@@ -17,13 +19,16 @@ pub(crate) enum MoveSign {
     Outage,
 }
 
-/// A migration polls its own members, and a device without a usable hub has none to leave.
-pub(crate) fn may_join_backlog(mapping: &Mapping) -> bool {
-    mapping.status == Status::Assigned && mapping.member.is_none()
+/// A migration polls its own members once it has started, and a device without a usable hub has none to leave.
+pub(crate) fn may_join_backlog(migrations: &Migrations, mapping: &Mapping) -> bool {
+    let is_staged = |member: Member| {
+        migrations.get(member.migration).is_some_and(|migration| migration.head.released == 0)
+    };
+    mapping.status == Status::Assigned && mapping.member.is_none_or(is_staged)
 }
 
 impl Repeats {
-    /// Queues a device, unless it awaits a check already.
+    /// Queues a device that [`may_join_backlog`], unless it awaits a check already.
     ///
     /// A hub gets no more entries than remain free, so a flood at one stamp always leaves room for the others.
     pub(crate) fn add_to_backlog(
@@ -34,7 +39,7 @@ impl Repeats {
         due: Duration,
     ) {
         let has_room = self.backlog_at(mapping.hub) < BACKLOG_MAX - self.backlog_len;
-        if has_room && may_join_backlog(mapping) && self.get(device, mapping.epoch).is_none() {
+        if has_room && self.get(device, mapping.epoch).is_none() {
             self.schedule(device, mapping, Work::Backlog(sign), 0, due);
         }
     }
@@ -46,8 +51,34 @@ impl Repeats {
         }
     }
 
+    /// Spares the read of a device that a page shows at its mapped hub, if only that hub's outage has queued it.
+    ///
+    /// A report stays, because its app has just missed the device, and pages lag.
+    pub(crate) fn note_stay(&mut self, device: &DeviceId, scope: ScopeNo) {
+        let lane = self.by_device.get(device).map(|entry| entry.lane);
+        if lane.is_some_and(|lane| lane.work == Work::Backlog(MoveSign::Outage) && lane.scope == Some(scope))
+        {
+            self.remove(device);
+        }
+    }
+
+    pub(crate) fn down_hubs(&self) -> &BTreeSet<HubNo> {
+        &self.down_hubs
+    }
+
+    pub(crate) fn set_down_hubs(&mut self, hubs: &BTreeSet<HubNo>) {
+        self.down_hubs.clone_from(hubs);
+    }
+
+    /// Returns true if a device of one of these scopes waits in the backlog of `hub`.
+    pub(crate) fn has_backlog(&self, hub: HubNo, scopes: &BTreeSet<ScopeNo>) -> bool {
+        self.backlog_lanes().any(|(lane, len)| {
+            len > 0 && lane.hub == Some(hub) && lane.scope.is_some_and(|scope| scopes.contains(&scope))
+        })
+    }
+
     /// Counts the backlog of one hub.
-    pub(crate) fn backlog_at(&self, hub: Option<HubNo>) -> usize {
+    fn backlog_at(&self, hub: Option<HubNo>) -> usize {
         self.backlog_lanes().filter(|(lane, _)| lane.hub == hub).map(|(_, len)| len).sum()
     }
 
