@@ -1,5 +1,6 @@
 //! The agent's responses. They extend the documents of a node's HTTP API.
 
+use std::collections::HashMap;
 use std::time::Duration;
 
 use base64::Engine;
@@ -34,6 +35,8 @@ pub(crate) struct Found {
 pub(crate) enum Row {
     Found(Box<Found>),
     NoHub(Negative),
+    /// The position of an earlier row, from which this one differs only in its ID, epoch and revision.
+    Like(usize, u64, u64),
 }
 
 impl Found {
@@ -69,6 +72,25 @@ impl Found {
 }
 
 impl Row {
+    /// Shortens each row that resembles an earlier one. Parsing full rows takes most of a Python app's time.
+    pub(crate) fn shortened(results: Vec<Result<Resolved, NoHub>>) -> Vec<Self> {
+        let mut models = HashMap::new();
+        let mut rows = Vec::with_capacity(results.len());
+        for (position, result) in results.iter().enumerate() {
+            let plain = result.as_ref().ok().filter(|at| at.moving.is_none() && at.doubt.is_none());
+            let like = plain.and_then(|at| {
+                let key = (&at.hub, &at.stamp, at.hub_state as i32, at.source as u8, at.age.as_millis());
+                let model = *models.entry(key).or_insert(position);
+                (model < position).then_some(Self::Like(model, at.epoch, at.revision))
+            });
+            rows.push(like);
+        }
+        rows.into_iter()
+            .zip(results)
+            .map(|(like, result)| like.unwrap_or_else(|| Self::new(result)))
+            .collect()
+    }
+
     pub(crate) fn new(result: Result<Resolved, NoHub>) -> Self {
         match result {
             Ok(found) => Self::Found(Box::new(Found::new(found))),

@@ -165,6 +165,7 @@ async fn hold(agent: &Agent, attempt: Attempt, deadline: Instant) -> Result<Atte
 
 async fn batch(agent: &Agent, caller: &str, request: Request<Incoming>) -> Answer {
     let deadline = Instant::now() + requested_limit(agent, &request)?;
+    let is_minimal = request.headers().get("prefer").is_some_and(|value| value == "return=minimal");
     let BatchBody { device_ids } = read_json(agent, caller, request).await?;
     parts::check_ids(&device_ids)?;
     let bytes = device_ids.iter().map(|id| ROW_BYTES + 3 * id.len()).sum();
@@ -174,7 +175,8 @@ async fn batch(agent: &Agent, caller: &str, request: Request<Incoming>) -> Answe
     for (id, result) in device_ids.iter().zip(&results) {
         call_log::item(id, result.as_ref().ok().map(|at| at.hub.as_str()));
     }
-    Ok(respond(JSON, charge.attach(json(&Vec::from_iter(results.into_iter().map(Row::new))))))
+    let rows = if is_minimal { Row::shortened(results) } else { results.into_iter().map(Row::new).collect() };
+    Ok(respond(JSON, charge.attach(json(&rows))))
 }
 
 async fn retry(agent: &Agent, caller: &str, request: Request<Incoming>) -> Answer {

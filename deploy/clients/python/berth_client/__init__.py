@@ -375,11 +375,15 @@ class _Client:
         )
 
     def _batch(self, device_ids: list[str], deadline: float) -> _Call:
-        return self._call(lambda _: ("/v1/lookup", {"device_ids": device_ids}), deadline)
+        call = self._call(lambda _: ("/v1/lookup", {"device_ids": device_ids}), deadline)
+        call.headers += "Prefer: return=minimal\r\n"
+        return call
 
-    def _batches(self, device_ids: Iterable[str], timeout: float | None) -> Iterator[_Call]:
+    def _batches(self, device_ids: Iterable[str], timeout: float | None) -> Iterator[tuple[list[str], _Call]]:
         ids, deadline = _strings(device_ids), self._deadline(timeout)
-        return (self._batch(ids[start : start + _BATCH_MAX], deadline) for start in range(0, len(ids), _BATCH_MAX))
+        for start in range(0, len(ids), _BATCH_MAX):
+            batch = ids[start : start + _BATCH_MAX]
+            yield batch, self._batch(batch, deadline)
 
     def _retry(self, attempts: _Attempts, error: Exception) -> _Call:
         return self._call(attempts.report(error, self._classify(error)), attempts.deadline, patient=True)
@@ -404,7 +408,7 @@ class Berth(_Client):
 
     def lookup_many(self, device_ids: Iterable[str], *, timeout: float | None = None) -> list[Location | NoHub]:
         """Returns one row for each ID, in order."""
-        return [row for call in self._batches(device_ids, timeout) for row in _rows(self._run(call))]
+        return [row for ids, call in self._batches(device_ids, timeout) for row in _rows(ids, self._run(call))]
 
     def with_device(
         self,
@@ -563,7 +567,8 @@ class AsyncBerth(_Client):
     async def lookup_many(self, device_ids: Iterable[str], *, timeout: float | None = None) -> list[Location | NoHub]:
         """Returns one row for each ID, in order."""
         slots = self._slots().batches
-        return [row for call in self._batches(device_ids, timeout) for row in _rows(await self._run(call, slots))]
+        batches = self._batches(device_ids, timeout)
+        return [row for ids, call in batches for row in _rows(ids, await self._run(call, slots))]
 
     async def with_device(
         self,
@@ -785,20 +790,21 @@ def _location(row: dict[str, Any]) -> Location:
     return location
 
 
-def _rows(batch: list[dict[str, Any]]) -> list[Location | NoHub]:
+def _rows(device_ids: list[str], batch: list[Any]) -> list[Location | NoHub]:
     rows: list[Location | NoHub] = []
-    # The usual row lacks only `timeout_ms` and `doubt`, so it can become the location's `__dict__` without a copy.
-    usual_size = len(_LOCATION_FIELDS) - 2
-    for row in batch:
-        if not row["hub"]:
-            rows.append(_build(NoHub, row))
-        elif len(row) != usual_size or row["move"]:
-            rows.append(_location(row))
-        else:
-            row["timeout_ms"] = row["doubt"] = None
-            location = object.__new__(Location)
-            _set_location_fields(location, row)
-            rows.append(location)
+    for device_id, row in zip(device_ids, batch, strict=True):
+        if type(row) is dict:
+            rows.append(_location(row) if row["hub"] else _build(NoHub, row))
+            continue
+        # A short row names an earlier one that has its other fields.
+        model, epoch, revision = row
+        fields = rows[model].__dict__.copy()
+        fields["device_id"] = device_id
+        fields["epoch"] = epoch
+        fields["revision"] = revision
+        location = object.__new__(Location)
+        _set_location_fields(location, fields)
+        rows.append(location)
     return rows
 
 
