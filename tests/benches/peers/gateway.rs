@@ -1,4 +1,4 @@
-//! Starts `berth gateway` in front of the emulator.
+//! Starts `berth gateway` in front of the emulator or a stub.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -29,15 +29,34 @@ pub async fn start(
     hubs: &[(&str, SocketAddr)],
     flags: &[&str],
 ) -> (Server, Service) {
+    let (process, address) = spawn(binary, dir, hubs, flags, None).await;
+    (process, Service::new(&address.to_string(), &signature("localhost")))
+}
+
+/// Like [`start`]. With a TLS folder, the gateway serves its certificate, and trusts its authority for the hubs.
+pub async fn spawn(
+    binary: &str,
+    dir: &Path,
+    hubs: &[(&str, SocketAddr)],
+    flags: &[&str],
+    tls: Option<&Path>,
+) -> (Server, SocketAddr) {
     let address = free_addresses(1)[0];
+    let security = tls.map_or("[azure]\nplain_http = true".to_owned(), |folder| {
+        let folder = folder.display();
+        format!(
+            "tls = {{ certificate_file = '{folder}/tls.crt', key_file = '{folder}/tls.key' }}
+            [azure]
+            authority_file = '{folder}/ca.crt'"
+        )
+    });
     let mut command = Command::new(binary);
     let mut config = format!(
         "listen = '{address}'
         amqp_listen = 'off'
         http_listen = '127.0.0.1:0'
         policies.iothubowner = {{ permissions = ['ServiceConnect'], primary_key = 'env:APP' }}
-        [azure]
-        plain_http = true\n"
+        {security}\n"
     );
     for (number, (hub, emulator)) in hubs.iter().enumerate() {
         config +=
@@ -50,5 +69,5 @@ pub async fn start(
     command.arg("gateway").args(flags).arg("--config").arg(file);
     let process = Server::spawn(command.env("APP", KEY).stdout(Stdio::null()).stderr(Stdio::null()));
     eventually(|| async { TcpStream::connect(address).await.ok() }).await.unwrap();
-    (process, Service::new(&address.to_string(), &signature("localhost")))
+    (process, address)
 }

@@ -5,7 +5,7 @@
 //! cargo bench -p berth-tests --bench peers -- unary batch   # selected ones
 //! ```
 //!
-//! `etcd` and the `redis-server` of Redis 8 must be on `PATH`, and so must a `python3` with redis-py and hiredis.
+//! `etcd`, `nginx` and the `redis-server` of Redis 8 must be on `PATH`, and so must a `python3` with redis-py and hiredis.
 //! All servers use loopback TCP and a temporary directory.
 //! `BERTH_BINARY` selects another build of Berth. Cargo's `--no-default-features` then skips the link of this one.
 #![allow(
@@ -29,6 +29,7 @@ mod history;
 mod links;
 mod load;
 mod moves;
+mod proxy;
 mod python;
 mod redis;
 mod regions;
@@ -94,6 +95,8 @@ enum Measurement {
     Mixed,
     /// Lookups through the agent, against a node's HTTP API
     Agent,
+    /// Twin reads through the gateway, against nginx as a plain proxy
+    Proxy,
     /// A Python app's CPU time per lookup, against redis-py with hiredis
     Python,
     /// Concurrent writes, against etcd
@@ -128,6 +131,8 @@ enum Measurement {
     Unannounced,
     /// Calls to the 3,000 of a group's 6,000 members that moved without Berth, against a cache
     Surge,
+    /// The same if DPS's pages lag by 25 s
+    LaggingSurge,
     /// Calls to a healthy stamp beside a stamp in trouble, against a quiet period; exits with 1 if they suffer
     SickStamp,
     /// Import, restart and catch-up with 10 times the devices
@@ -201,6 +206,9 @@ async fn main() -> ExitCode {
     }
     if options.includes(Measurement::Agent) {
         agent::run(&binary, &options).await;
+    }
+    if options.includes(Measurement::Proxy) {
+        proxy::run(&builds, &options).await;
     }
     if options.includes(Measurement::Python) {
         python::run(&binary, &options).await;

@@ -26,13 +26,19 @@ const MARGIN: Duration = Duration::from_secs(10);
 
 /// Runs mostly wait, so this many overlap on two cores.
 const OVERLAP: usize = 3;
-const CASES: [Case; 6] = [
+const CASES: [Case; 7] = [
     Case { measurement: Measurement::Handover, title: "handover", devices: 10, gateways: 4 },
     Case { measurement: Measurement::SlowDps, title: "handover with a slow DPS", devices: 10, gateways: 4 },
     Case { measurement: Measurement::Crowd, title: "large handover", devices: 150, gateways: 1 },
     Case { measurement: Measurement::Evacuation, title: "evacuation", devices: 10, gateways: 4 },
     Case { measurement: Measurement::Unannounced, title: "unannounced moves", devices: 1_000, gateways: 4 },
     Case { measurement: Measurement::Surge, title: "moves in a group", devices: 6_000, gateways: 1 },
+    Case {
+        measurement: Measurement::LaggingSurge,
+        title: "moves in a group whose pages lag",
+        devices: 6_000,
+        gateways: 1,
+    },
 ];
 
 #[derive(Clone, Copy)]
@@ -46,7 +52,11 @@ struct Case {
 impl Case {
     /// A surge has one gateway, so its cache is shared. Only a surge has a group to list.
     fn includes(self, side: Side) -> bool {
-        side != if self.measurement == Measurement::Surge { Side::Cache } else { Side::Listing }
+        side != if self.is_surge() { Side::Cache } else { Side::Listing }
+    }
+
+    fn is_surge(self) -> bool {
+        matches!(self.measurement, Measurement::Surge | Measurement::LaggingSurge)
     }
 }
 
@@ -75,7 +85,7 @@ pub async fn run(binary: &str, options: &Options) {
 async fn measure(binary: String, case: Case, side: Side) -> Figures {
     // The caches never call the cluster, and one node takes less CPU time.
     let nodes = if matches!(side, Side::Follow | Side::Gateway) { 3 } else { 1 };
-    let flags: &[&str] = if case.measurement == Measurement::Surge { &["--group"] } else { &[] };
+    let flags: &[&str] = if case.is_surge() { &["--group"] } else { &[] };
     let dev = Dev::start(&binary, nodes, case.devices, flags).await;
     // A new leader's budgets start empty, and fill in this time.
     sleep(5 * SECOND).await;
@@ -91,9 +101,12 @@ async fn measure(binary: String, case: Case, side: Side) -> Figures {
         }
         Measurement::Crowd => handover(&dev, &gateways, 80).await,
         Measurement::Evacuation => evacuation(&dev, &gateways).await,
-        Measurement::Surge => {
+        Measurement::Surge | Measurement::LaggingSurge => {
             // A row must be newer than the import by the margin for clock skew.
             sleep(MINUTE).await;
+            if case.measurement == Measurement::LaggingSurge {
+                dev.run(&format!("emulator query-lag {DPS} 25s")).await;
+            }
             dev.run(&format!("emulator point-group {DPS} {GROUP} {TARGET}")).await;
             unannounced(&dev, &gateways, Vec::from_iter((0..dev.devices).step_by(2))).await
         }

@@ -36,17 +36,25 @@ impl Service {
             .header("content-type", "application/json")
     }
 
-    /// Returns one page of a listing of DPS, and the token of the next.
-    pub async fn query(&self, host: &str, path: &str, continuation: Option<&str>) -> (Value, Option<String>) {
+    /// Returns one page of a listing of DPS, and the token of the next. Returns `None` if DPS throttles the call.
+    pub async fn query(
+        &self,
+        host: &str,
+        path: &str,
+        continuation: Option<&str>,
+    ) -> Option<(Value, Option<String>)> {
         let mut request = self.request("POST", host, path);
         if let Some(token) = continuation {
             request = request.header(CONTINUATION, token);
         }
         let response =
             self.client.request(request.body(r#"{"query":"SELECT *"}"#.to_owned()).unwrap()).await.unwrap();
+        if response.status() == 429 {
+            return None;
+        }
         assert_eq!(response.status(), 200);
         let next = response.headers().get(CONTINUATION).map(|token| token.to_str().unwrap().to_owned());
-        (serde_json::from_slice(&response.collect().await.unwrap().to_bytes()).unwrap(), next)
+        Some((serde_json::from_slice(&response.collect().await.unwrap().to_bytes()).unwrap(), next))
     }
 
     /// Returns the status and the body. The status is 0 if no response arrives.

@@ -23,8 +23,9 @@ pub struct Cache {
     /// Reads take turns, so that one 429 delays them all.
     back_off: Mutex<BackOff>,
     pub reads: AtomicU32,
-    /// The number of misses at which the cache lists the group, once.
+    /// The number of misses at which the cache lists the group.
     lists_after: Option<u32>,
+    /// The misses since the last listing ended.
     misses: AtomicU32,
 }
 
@@ -62,15 +63,19 @@ impl Cache {
         let mut continuation = None;
         loop {
             self.reads.fetch_add(1, Ordering::Relaxed);
-            let (rows, next) = self.azure.query(DPS, &path, continuation.as_deref()).await;
-            for row in rows.as_array().unwrap() {
+            let Some((rows, next)) = self.azure.query(DPS, &path, continuation.as_deref()).await else {
+                tokio::time::sleep(SECOND).await;
+                continue;
+            };
+            // A lagging page must not undo a single read.
+            for row in rows.as_array().unwrap().iter().filter(|row| row["assignedHub"] != SOURCE) {
                 let (_, number) = row["deviceId"].as_str().unwrap().split_once('-').unwrap();
                 let mut entry = self.entries[number.parse::<usize>().unwrap()].lock().await;
                 row["assignedHub"].as_str().unwrap().clone_into(&mut entry.hub);
             }
             continuation = next;
             if continuation.is_none() {
-                return;
+                return self.misses.store(0, Ordering::Relaxed);
             }
         }
     }
