@@ -89,6 +89,32 @@ async fn staged_members_are_followed() {
 }
 
 #[tokio::test]
+async fn staged_cut_over_can_be_cancelled_after_its_members_have_reached_the_target() {
+    let bed = AzureBed::with_individuals(40).await;
+    bed.berth(&format!("migrate create --from {A} --to {B} --cut-over")).await;
+    bed.berth("migrate stage 1").await;
+    bed.reach(berth_proto::v1::MigrationPhase::Staged).await;
+    bed.clock.advance(Duration::from_secs(90));
+    bed.set_outage(A, true).await;
+    bed.place_all(&units(40), B).await;
+    bed.pass_minutes(3, 2).await;
+    bed.berth("migrate cancel 1").await;
+    bed.reach(berth_proto::v1::MigrationPhase::Cancelled).await;
+    bed.within(10, async || bed.are_at(&units(40), Some(B))).await;
+    bed.stop().await;
+}
+
+#[tokio::test]
+async fn return_of_the_hub_abandons_no_device_that_has_left() {
+    let bed = with_dead_hub(200).await;
+    bed.soon(5, async || bed.count_calls(READS) > 20).await;
+    bed.spend_budgets(&[]);
+    bed.set_outage(A, false).await;
+    bed.within(5, async || bed.are_at(&units(200), Some(B))).await;
+    bed.stop().await;
+}
+
+#[tokio::test]
 async fn record_from_before_an_import_moves_no_device_of_a_dead_hub() {
     let bed = AzureBed::realistic().await;
     let carried = units(3);

@@ -149,6 +149,16 @@ async fn one_of_ten_large_groups_is_followed() {
 }
 
 #[tokio::test]
+async fn lagging_pages_hide_no_departure_from_a_dead_hub() {
+    let (bed, devices) = imported(1, 500).await;
+    bed.run(Command::QueryLag { hub: DPS.to_owned(), ms: 1_800_000 }).await;
+    bed.place_all(&devices[..300], B).await;
+    bed.set_outage(A, true).await;
+    bed.soon(5, async || bed.are_at(&devices[..300], Some(B))).await;
+    bed.stop().await;
+}
+
+#[tokio::test]
 async fn devices_that_leave_a_dead_hub_slowly_are_followed_from_pages() {
     let (bed, devices) = imported(1, 4_000).await;
     let before = dps_reads(&bed);

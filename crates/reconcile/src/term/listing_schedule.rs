@@ -39,6 +39,12 @@ pub(crate) struct Tally {
     pub(crate) lags: bool,
 }
 
+impl Tally {
+    pub(crate) fn is_fruitful(&self) -> bool {
+        self.repaired >= self.pages.max(1)
+    }
+}
+
 /// All times are monotonic.
 #[derive(Debug, Default)]
 pub(crate) struct Schedule {
@@ -69,21 +75,14 @@ impl Schedule {
         tally.pages < self.credit + tally.repaired && !(tally.lags && tally.repaired == 0)
     }
 
-    /// Returns the listing that starts now, if any. `has_dead_hub` says that the scope may use a hub that is down.
-    pub(crate) fn start(
-        &mut self,
-        now: Duration,
-        backlog: u64,
-        cost: Cost,
-        has_dead_hub: bool,
-    ) -> Option<Extent> {
+    /// Returns the listing that starts now, if any.
+    pub(crate) fn start(&mut self, now: Duration, backlog: u64, cost: Cost) -> Option<Extent> {
         if self.is_running {
             return None;
         }
         if backlog == 0 {
             (self.credit, self.unpaid) = (0, 0);
         }
-        self.repeat_at.take_if(|_| !has_dead_hub);
         let price = cost.one_group.max(PRICE_MIN);
         let is_paid = backlog >= price && self.credit >= price << self.unpaid.min(20);
         let is_repeat = self.repeat_at.take_if(|at| *at <= now).is_some();
@@ -97,14 +96,13 @@ impl Schedule {
     }
 
     pub(crate) fn finish(&mut self, now: Duration, extent: Extent, tally: &Tally) {
-        let is_fruitful = tally.repaired >= tally.pages.max(1);
         // The repeats of a slower departure are further apart, so that each page still finds about one device.
         let spacing =
             tally.pages.checked_div(tally.departed).map(|pages| u32::try_from(pages).unwrap_or(u32::MAX));
         let repeat_at = spacing.map(|factor| now + (REPEAT_DELAY * factor.max(1)).min(REPEAT_DELAY_MAX));
         self.repeat_at = repeat_at.or(self.repeat_at);
         self.is_running = false;
-        if is_fruitful {
+        if tally.is_fruitful() {
             *self = Self { repeat_at: self.repeat_at, ..Self::default() };
         } else if extent == Extent::Full {
             self.full_not_before = now + FRUITLESS_DELAYS.delay(self.fruitless);
@@ -131,7 +129,7 @@ mod tests {
         let mut pages = 0;
         for now in (0..moves).map(Duration::from_secs) {
             schedule.note_move();
-            let Some(extent) = schedule.start(now, 100, COST, false) else { continue };
+            let Some(extent) = schedule.start(now, 100, COST) else { continue };
             let mut tally = Tally::default();
             while tally.pages < pages_max && schedule.can_pay(&tally) {
                 tally = Tally { pages: tally.pages + 1, lags, ..tally };
@@ -156,20 +154,17 @@ mod tests {
 
     #[test]
     fn backlog_without_moves_starts_no_paid_listing() {
-        assert_eq!(Schedule::default().start(Duration::ZERO, COST.all - 1, COST, false), None);
+        assert_eq!(Schedule::default().start(Duration::ZERO, COST.all - 1, COST), None);
     }
 
     #[test]
-    fn listing_with_departures_is_repeated_only_while_a_hub_is_down() {
-        for (has_dead_hub, expected) in [(true, Some(Extent::Full)), (false, None)] {
+    fn slower_departure_is_listed_less_often() {
+        for (departed, delay) in [(50, REPEAT_DELAY), (10, 4 * REPEAT_DELAY)] {
             let mut schedule = Schedule::default();
-            schedule.finish(
-                Duration::ZERO,
-                Extent::Full,
-                &Tally { pages: 5, repaired: 9, departed: 9, lags: false },
-            );
-            assert_eq!(schedule.start(REPEAT_DELAY / 2, 0, COST, has_dead_hub), None);
-            assert_eq!(schedule.start(REPEAT_DELAY, 0, COST, has_dead_hub), expected);
+            let tally = Tally { pages: 40, repaired: departed, departed, lags: false };
+            schedule.finish(Duration::ZERO, Extent::Full, &tally);
+            assert_eq!(schedule.start(delay / 2, 0, COST), None);
+            assert_eq!(schedule.start(delay, 0, COST), Some(Extent::Full));
         }
     }
 }

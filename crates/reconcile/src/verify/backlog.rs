@@ -67,10 +67,7 @@ impl Verifier {
     pub(super) fn start_backlog_check(&self, device: DeviceId, mapping: &Mapping, sign: MoveSign) -> bool {
         let epoch = mapping.epoch;
         let snapshot = self.term.directory.newest();
-        // A hub that has returned answers "not found" again, so apps report the devices that have left it.
-        let has_returned = sign == MoveSign::Outage
-            && mapping.hub.is_none_or(|hub| !self.term.repeats.lock().down_hubs().contains(&hub));
-        let is_wanted = !has_returned && may_join_backlog(snapshot.migrations(), mapping);
+        let is_wanted = may_join_backlog(snapshot.migrations(), mapping);
         let Some(scope) = served_scope(&snapshot, mapping).ok().filter(|_| is_wanted) else {
             self.term.repeats.lock().cancel(&device);
             return true;
@@ -121,6 +118,10 @@ impl Verifier {
             None if state == ObservedRegistration::Assigning => return Ok(RecordCheck::Assigning),
             None => return Ok(RecordCheck::NoHub),
             hub if hub == query.mapping.hub => return Ok(RecordCheck::Kept),
+            // That would be an arrival, so a `cancel` would become a rollback, and switch its lookups to the dead hub.
+            hub if sign == MoveSign::Outage && hub == query.mapping.member.map(|member| member.target) => {
+                return Ok(RecordCheck::Kept);
+            }
             Some(_) => {}
         }
         // A device that was carried to its hub by hand, and imported there, still has the record of its former hub.

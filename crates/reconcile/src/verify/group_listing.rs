@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use berth_core::migration::MigrationSpec;
-use berth_core::{RepairRule, Scope, ScopeNo};
+use berth_core::{DeviceId, RepairRule, Scope, ScopeNo};
 use parking_lot::Mutex;
 
 use crate::azure::gate::Priority;
@@ -17,6 +17,13 @@ use crate::azure::pages::Pages;
 use crate::outcome::QueryResult;
 use crate::term::Term;
 use crate::term::listing_schedule::{Cost, Extent, Tally};
+
+#[derive(Default)]
+struct Findings {
+    tally: Tally,
+    /// The devices of the backlog that a page shows at their dead hub.
+    stayed: Vec<DeviceId>,
+}
 
 #[derive(Clone)]
 pub(super) struct GroupListings {
@@ -40,14 +47,8 @@ impl GroupListings {
             .filter(|scope| scope.has_dps() && scope.repair != RepairRule::Enforce)
         {
             let backlog = self.backlog(scope);
-            let has_dead_hub = !self.term.repeats.lock().down_hubs().is_empty();
             let cost = self.cost(scope, snapshot.scope_devices(scope.no));
-            let extent = self.term.listings.lock().entry(scope.no).or_default().start(
-                now,
-                backlog,
-                cost,
-                has_dead_hub,
-            );
+            let extent = self.term.listings.lock().entry(scope.no).or_default().start(now, backlog, cost);
             if let Some(extent) = extent {
                 self.term.spawn("group-listing", self.clone().run(scope.clone(), extent));
             }
@@ -73,8 +74,18 @@ impl GroupListings {
     }
 
     async fn run(self, scope: Scope, extent: Extent) {
-        let mut tally = Tally::default();
-        let problem = self.list(&scope, extent, &mut tally).await.err().map(|error| error.problem);
+        let mut found = Findings::default();
+        let problem = self.list(&scope, extent, &mut found).await.err().map(|error| error.problem);
+        let Findings { tally, stayed } = found;
+        // Pages that lag show departed devices at their dead hub too. After a fruitful listing, its repeat finds those.
+        if tally.is_fruitful() || !tally.lags {
+            let mut repeats = self.term.repeats.lock();
+            for device in &stayed {
+                if repeats.awaits_outage_check(device, scope.no) {
+                    repeats.cancel(device);
+                }
+            }
+        }
         let Tally { pages, repaired, lags, .. } = tally;
         tracing::info!(scope = %scope.name, pages, repaired, lags, problem, "listed the groups for a backlog of checks");
         self.term.listings.lock().entry(scope.no).or_default().finish(
@@ -84,11 +95,11 @@ impl GroupListings {
         );
     }
 
-    async fn list(&self, scope: &Scope, extent: Extent, tally: &mut Tally) -> QueryResult<()> {
+    async fn list(&self, scope: &Scope, extent: Extent, found: &mut Findings) -> QueryResult<()> {
         let term = &self.term;
         let mut groups = Vec::new();
         let mut pages = term.azure.list_groups(scope, Priority::Patient);
-        while let Some(page) = self.next_page(&mut pages, tally).await? {
+        while let Some(page) = self.next_page(&mut pages, &mut found.tally).await? {
             groups.extend(page.rows);
         }
         self.group_counts.lock().insert(scope.no, groups.len() as u64);
@@ -103,9 +114,9 @@ impl GroupListings {
                 break;
             }
             let mut pages = term.azure.list_registrations(scope, &group.name, Priority::Patient);
-            while extent == Extent::Full || is_paid(tally) {
-                let Some(page) = self.next_page(&mut pages, tally).await? else { break };
-                if !self.apply_page(scope.no, &page.rows, tally).await {
+            while extent == Extent::Full || is_paid(&found.tally) {
+                let Some(page) = self.next_page(&mut pages, &mut found.tally).await? else { break };
+                if !self.apply_page(scope.no, &page.rows, found).await {
                     return Ok(());
                 }
             }
@@ -114,8 +125,9 @@ impl GroupListings {
     }
 
     /// Returns false if the scope is gone.
-    async fn apply_page(&self, scope: ScopeNo, rows: &[RegistrationRow], tally: &mut Tally) -> bool {
+    async fn apply_page(&self, scope: ScopeNo, rows: &[RegistrationRow], found: &mut Findings) -> bool {
         let term = &self.term;
+        let tally = &mut found.tally;
         let snapshot = term.directory.newest();
         // An operator can change the scope's rule during a long listing.
         let Some(scope) = snapshot.topology().scope(scope) else { return false };
@@ -124,7 +136,8 @@ impl GroupListings {
         for row in rows {
             let Ok(Some(mapping)) = snapshot.device(&row.device) else { continue };
             if row.state.assigned_hub(snapshot.topology(), &row.device) == mapping.hub {
-                term.repeats.lock().note_stay(&row.device, scope.no);
+                let is_queued = term.repeats.lock().awaits_outage_check(&row.device, scope.no);
+                found.stayed.extend(is_queued.then(|| row.device.clone()));
             } else if let Some(assign) = term.judge_group_row(&snapshot, scope, row) {
                 repairs.push((assign, mapping.hub.is_some_and(|hub| down_hubs.contains(&hub))));
             } else {

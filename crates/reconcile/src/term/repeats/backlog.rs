@@ -6,7 +6,7 @@ use std::time::Duration;
 use berth_core::migration::{Member, Migrations};
 use berth_core::{DeviceId, HubNo, Mapping, ScopeNo, Status};
 
-use super::{Lane, Repeats, Work};
+use super::{Entry, Lane, Repeats, Work};
 
 pub(crate) const BACKLOG_MAX: usize = 100_000;
 
@@ -39,7 +39,10 @@ impl Repeats {
         due: Duration,
     ) {
         let has_room = self.backlog_at(mapping.hub) < BACKLOG_MAX - self.backlog_len;
-        if has_room && self.get(device, mapping.epoch).is_none() {
+        // A page can cancel the check for an outage, and must not cancel a report with it.
+        let gives_way =
+            |entry: Entry| sign == MoveSign::Report && entry.lane.work == Work::Backlog(MoveSign::Outage);
+        if has_room && self.get(device, mapping.epoch).is_none_or(gives_way) {
             self.schedule(device, mapping, Work::Backlog(sign), 0, due);
         }
     }
@@ -51,15 +54,10 @@ impl Repeats {
         }
     }
 
-    /// Spares the read of a device that a page shows at its mapped hub, if only that hub's outage has queued it.
-    ///
-    /// A report stays, because its app has just missed the device, and pages lag.
-    pub(crate) fn note_stay(&mut self, device: &DeviceId, scope: ScopeNo) {
+    /// Returns true if only its hub's outage has put the device into the backlog of `scope`.
+    pub(crate) fn awaits_outage_check(&self, device: &DeviceId, scope: ScopeNo) -> bool {
         let lane = self.by_device.get(device).map(|entry| entry.lane);
-        if lane.is_some_and(|lane| lane.work == Work::Backlog(MoveSign::Outage) && lane.scope == Some(scope))
-        {
-            self.remove(device);
-        }
+        lane.is_some_and(|lane| lane.work == Work::Backlog(MoveSign::Outage) && lane.scope == Some(scope))
     }
 
     pub(crate) fn down_hubs(&self) -> &BTreeSet<HubNo> {
