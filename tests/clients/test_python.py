@@ -16,7 +16,7 @@ from typing import Any
 
 from berth_client import AsyncBerth, Berth, BerthError, Location, Move
 
-from tests.sdk.scenarios.cluster import HUB_A, WAIT_SECONDS, WORK, wait_until
+from tests.sdk.scenarios.cluster import HUB_A, HUB_B, WAIT_SECONDS, WORK, wait_until
 
 from .cluster import AGENT_PORT, DPS, ENDPOINTS, SCOPE, TOKEN_FILE, Process, Scenario, berth, create_devices, nodes
 
@@ -48,6 +48,15 @@ def serve(*responses: bytes) -> str:
 
 async def get_hub(at: Location) -> str:
     return at.hub
+
+
+class Batches(Scenario):
+    def test_short_batch_rows_equal_single_lookups(self) -> None:
+        devices = create_devices(3) + create_devices(2, HUB_B)
+        berth("device", "assign", devices[1], "--label=ring=1")
+        with Berth(AGENT, timeout=WAIT_SECONDS) as client:
+            rows = client.lookup_many(["missing", *devices])
+            self.assertEqual(rows[1:], [client.lookup(device) for device in devices])
 
 
 class Concurrency(Scenario):
