@@ -92,8 +92,9 @@ impl<'a> Signer<'a> {
     }
 }
 
+/// The library's default curve is P-384, whose handshakes are several times slower.
 pub(super) fn generate_key() -> Result<KeyPair, Failure> {
-    KeyPair::generate().map_err(cannot_issue)
+    KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).map_err(cannot_issue)
 }
 
 /// Returns the certificate and key of a new authority in PEM format.

@@ -31,14 +31,14 @@ pub(crate) struct Tls {
 impl Tls {
     /// Generates a CA and a certificate for `names`. The client trusts that CA and the CAs in `trusted_pem`.
     pub(crate) fn new(names: Vec<String>, trusted_pem: Option<&[u8]>) -> Result<Self, TlsError> {
-        let ca_key = KeyPair::generate()?;
+        let ca_key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
         let mut ca = params(Vec::new())?;
         ca.distinguished_name.push(DnType::CommonName, "Berth emulator authority");
         ca.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         ca.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
         let ca_certificate = ca.self_signed(&ca_key)?;
         let issuer = Issuer::new(ca, ca_key);
-        let key = KeyPair::generate()?;
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
         let mut leaf = params(names)?;
         leaf.distinguished_name.push(DnType::CommonName, "Berth emulator");
         leaf.key_usages = vec![KeyUsagePurpose::DigitalSignature];
