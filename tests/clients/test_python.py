@@ -55,8 +55,9 @@ class Batches(Scenario):
         devices = create_devices(3) + create_devices(2, HUB_B)
         berth("device", "assign", devices[1], "--label=ring=1")
         with Berth(AGENT, timeout=WAIT_SECONDS) as client:
-            rows = client.lookup_many(["missing", *devices])
-            self.assertEqual(rows[1:], [client.lookup(device) for device in devices])
+            rows = client.lookup_many(["missing", *devices])[1:]
+            for row, device in zip(rows, devices, strict=True):
+                self.assertEqual(vars(row) | {"age_ms": 0}, vars(client.lookup(device)) | {"age_ms": 0})
 
 
 class Concurrency(Scenario):

@@ -750,8 +750,12 @@ test('Enforce applies only the row that it has shown, and says what it did', asy
   await click(page, 'Enforce');
   await sees(page, 'has changed since this page was opened');
 
-  await page.goto(`http://${small.address(0)}/console/drift`);
-  await confirm(page, 'Enforce');
+  await eventually('the new leader may write to Azure', async () => {
+    await page.goto(`http://${small.address(0)}/console/drift`);
+    await confirm(page, 'Enforce');
+    const result = page.getByText(/The enrollment now names|the leader is new/).first();
+    return (await result.innerText()).includes('now names');
+  });
   await sees(page, `The enrollment now names ${HUBS.other}`);
   await audit(page, 'enforced');
 });

@@ -199,6 +199,7 @@ async fn encrypted_blob_backup_is_verified_and_restored() {
     );
     let mut cluster = start(1, &settings).await;
     let target = open(url, &credential);
+    cluster.cli(0).ok("stamp create s");
     wait_for(&target, |names| !names.is_empty()).await;
     let revision = import(&cluster, dir, 1_000);
     // Retention deletes the backups from before the import.

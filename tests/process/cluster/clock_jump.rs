@@ -85,7 +85,7 @@ impl Clocks {
 }
 
 fn assign(cluster: &Cluster, no: u64) {
-    run(cluster, &format!("device assign {} --hub {}", device(no), HUBS[1]));
+    run(cluster, &format!("device assign {} --hub {} --mapping-only", device(no), HUBS[1]));
 }
 
 async fn wait_for_reset(cluster: &Cluster) {

@@ -180,8 +180,7 @@ async fn refused_client_recovers_with_new_certificate() {
 #[tokio::test(flavor = "multi_thread")]
 async fn benchmark_compares_tls_with_plain() {
     let cluster = start(1, Security::Mixed).await;
-    let command =
-        "bench lookup --compare-plain --devices 10 --seconds 2 --connections 1 --in-flight 1 --json";
+    let command = "bench lookup --compare-plain --devices 10 --seconds 2 --connections 1 --in-flight 1 --json --accept OTHER_HUBS";
     assert_eq!(cluster.cli(0).run(command).code, Some(2));
     let output = cluster.cli(0).tls(&cluster.certs().ca_only()).token("admin-token").run(command);
     let report: serde_json::Value = serde_json::from_str(&output.out).expect(&output.err);

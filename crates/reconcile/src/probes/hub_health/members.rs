@@ -48,7 +48,7 @@ impl HubHealth {
         Ok(self.read_origin(device, no, false).await?.end.identity)
     }
 
-    /// Reads a device at the hub that it leaves. Without `needs_consent`, this fails as [`Self::identity_before_move`] does.
+    /// Reads a device at the hub that it leaves. Without `needs_consent`, this fails as `identity_before_move` does.
     pub async fn read_origin(
         &self,
         device: &DeviceId,
