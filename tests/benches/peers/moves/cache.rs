@@ -1,7 +1,7 @@
 //! The peer: a cache of hubs, which DPS corrects. It starts full, and nothing expires.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use tokio::sync::Mutex;
@@ -20,6 +20,8 @@ pub struct Cache {
     interval: Duration,
     /// An entry is locked while one operation asks DPS. The others wait for its answer, and spare the hub.
     entries: Vec<Mutex<Entry>>,
+    /// The new hubs that pages have shown. A listing must not wait for the entries, whose reads may be queued.
+    listed: Vec<OnceLock<String>>,
     /// Reads take turns, so that one 429 delays them all.
     back_off: Mutex<BackOff>,
     pub reads: AtomicU32,
@@ -46,6 +48,7 @@ impl Cache {
             azure: dev.azure(),
             interval,
             entries: (0..dev.devices).map(entry).collect(),
+            listed: vec![OnceLock::new(); dev.devices],
             back_off: Mutex::new(BackOff { until: Instant::now(), next: SECOND }),
             reads: 0.into(),
             lists_after: None,
@@ -64,14 +67,14 @@ impl Cache {
         loop {
             self.reads.fetch_add(1, Ordering::Relaxed);
             let Some((rows, next)) = self.azure.query(DPS, &path, continuation.as_deref()).await else {
-                tokio::time::sleep(SECOND).await;
+                tokio::time::sleep(self.interval).await;
                 continue;
             };
             // A lagging page must not undo a single read.
             for row in rows.as_array().unwrap().iter().filter(|row| row["assignedHub"] != SOURCE) {
                 let (_, number) = row["deviceId"].as_str().unwrap().split_once('-').unwrap();
-                let mut entry = self.entries[number.parse::<usize>().unwrap()].lock().await;
-                row["assignedHub"].as_str().unwrap().clone_into(&mut entry.hub);
+                let hub = || row["assignedHub"].as_str().unwrap().to_owned();
+                self.listed[number.parse::<usize>().unwrap()].get_or_init(hub);
             }
             continuation = next;
             if continuation.is_none() {
@@ -82,7 +85,10 @@ impl Cache {
 
     pub async fn run(self: &Arc<Self>, operation: &Operation) -> Result<(), String> {
         loop {
-            let hub = self.entries[operation.device].lock().await.hub.clone();
+            let hub = match self.listed[operation.device].get() {
+                Some(hub) => hub.clone(),
+                None => self.entries[operation.device].lock().await.hub.clone(),
+            };
             let sent = Instant::now();
             match operation.send(&self.azure, &hub).await {
                 Ok(()) => return Ok(()),
@@ -125,6 +131,9 @@ impl Cache {
         let mut back_off = self.back_off.lock().await;
         loop {
             sleep_until(back_off.until).await;
+            if let Some(hub) = self.listed[device].get() {
+                return Some(hub.clone());
+            }
             self.reads.fetch_add(1, Ordering::Relaxed);
             let (status, record) = self.azure.send("GET", DPS, &path, "").await;
             if status != 429 {
