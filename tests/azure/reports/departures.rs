@@ -30,9 +30,9 @@ async fn departed_devices_are_followed_without_a_report() {
 async fn outage_without_departures_costs_only_samples() {
     let bed = with_dead_hub(0).await;
     let before = bed.count_calls(READS);
-    // The hub is down after a minute or two. Samples follow 0, 1, 3 and 7 minutes later.
-    bed.pass_minutes(12, 5).await;
-    assert_eq!(bed.count_calls(READS) - before, 4 * 20);
+    // The hub is down after a minute or two. Samples follow 0, 0.5, 1, 2, 3, 5 and 7 minutes later.
+    bed.pass_minutes(11, 5).await;
+    assert_eq!(bed.count_calls(READS) - before, 7 * 10);
     bed.stop().await;
 }
 

@@ -14,10 +14,11 @@ use crate::node::directory::fold_devices;
 use crate::term::Term;
 use crate::term::repeats::backlog::{BACKLOG_MAX, MoveSign, may_join_backlog};
 
-const SAMPLE_DEVICES: usize = 20;
-/// If this many of a sample and its successor have left, the hub's other devices join the backlog.
+const SAMPLE_DEVICES: usize = 10;
+/// If this many of a sample and its two successors have left, the hub's other devices join the backlog.
 const DEPARTED_MIN: usize = 2;
-const SAMPLE_DELAYS: Backoff = Backoff::new(Duration::from_mins(1), Duration::from_mins(10));
+/// Each delay is used twice. Fewer and larger samples would cost as much, and notice a slow departure later.
+const SAMPLE_DELAYS: Backoff = Backoff::new(Duration::from_secs(30), Duration::from_mins(5));
 
 /// The samples of the hubs that are down.
 #[derive(Default)]
@@ -27,7 +28,7 @@ pub(super) struct Departures(BTreeMap<HubNo, Sampling>);
 struct Sampling {
     /// The devices of the last sample that have not left.
     devices: Vec<DeviceId>,
-    /// The departures in the last sample, and in the one before it if that has prompted it.
+    /// The departures that count toward [`DEPARTED_MIN`].
     departed: usize,
     /// The samples since the last departure.
     samples: u32,
@@ -65,10 +66,10 @@ impl Sampling {
             }
             queue_random_devices(term, hub, scopes, BACKLOG_MAX / 2).await;
         } else if self.due <= now && !term.repeats.lock().has_backlog(hub, &scopes) {
-            if self.samples > 0 {
+            if self.samples > 1 {
                 self.departed = 0;
             }
-            self.due = now + SAMPLE_DELAYS.delay(self.samples);
+            self.due = now + SAMPLE_DELAYS.delay(self.samples / 2);
             self.samples = self.samples.saturating_add(1);
             self.devices = queue_random_devices(term, hub, scopes, SAMPLE_DEVICES).await;
         }
