@@ -177,9 +177,9 @@ async fn devices_that_leave_a_dead_hub_slowly_are_followed_from_pages() {
         bed.rest().await;
         stale.retain(|device| !bed.are_at(std::slice::from_ref(*device), Some(B)));
         stale_seconds += stale.len();
-        // Random samples decide when the first listing starts. From then on, a device waits for about 30 s at most.
+        // Random samples decide when the listings start. Once they have repaired many devices, a device waits for about 30 s at most.
         assert!(!is_listed || stale.len() < 60 * 5, "{} devices are stale", stale.len());
-        is_listed |= bed.count_calls("dps.registration.query") >= 40 && stale.len() < 60 * 5;
+        is_listed |= leaving.len() - 5 * batches.len() - stale.len() >= 200 && stale.len() < 30 * 5;
         assert!(stale_seconds < 1_000 * leaving.len(), "{} devices stay stale", stale.len());
     }
     bed.pass_minutes(2, 1).await;

@@ -52,6 +52,7 @@ pub(crate) struct Schedule {
     full_not_before: Duration,
     fruitless: u32,
     repeat_at: Option<Duration>,
+    last_end: Option<Duration>,
     /// The moves that single reads have found since the backlog was last empty, less the pages that they have paid for.
     credit: u64,
     /// The paid listings in that time that have found too little. Each doubles the price, because the moves may be
@@ -97,13 +98,16 @@ impl Schedule {
 
     pub(crate) fn finish(&mut self, now: Duration, extent: Extent, tally: &Tally) {
         // The repeats of a slower departure are further apart, so that each page still finds about one device.
-        let spacing =
-            tally.pages.checked_div(tally.departed).map(|pages| u32::try_from(pages).unwrap_or(u32::MAX));
-        let repeat_at = spacing.map(|factor| now + (REPEAT_DELAY * factor.max(1)).min(REPEAT_DELAY_MAX));
-        self.repeat_at = repeat_at.or(self.repeat_at);
+        // A listing just after another finds few devices however fast they leave, so the rate decides.
+        let window =
+            self.last_end.replace(now).map_or(REPEAT_DELAY, |end| now.saturating_sub(end).min(REPEAT_DELAY));
+        if tally.departed > 0 {
+            let delay = window.mul_f64(tally.pages as f64 / tally.departed as f64);
+            self.repeat_at = Some(now + delay.clamp(REPEAT_DELAY, REPEAT_DELAY_MAX));
+        }
         self.is_running = false;
         if tally.is_fruitful() {
-            *self = Self { repeat_at: self.repeat_at, ..Self::default() };
+            *self = Self { repeat_at: self.repeat_at, last_end: self.last_end, ..Self::default() };
         } else if extent == Extent::Full {
             self.full_not_before = now + FRUITLESS_DELAYS.delay(self.fruitless);
             self.fruitless = self.fruitless.saturating_add(1);
@@ -155,6 +159,20 @@ mod tests {
     #[test]
     fn backlog_without_moves_starts_no_paid_listing() {
         assert_eq!(Schedule::default().start(Duration::ZERO, COST.all - 1, COST), None);
+    }
+
+    #[test]
+    fn listing_just_after_another_does_not_postpone_the_repeat() {
+        let mut schedule = Schedule::default();
+        let second = Duration::from_secs(1);
+        for (now, departed) in [(Duration::ZERO, 150), (second, 5)] {
+            schedule.finish(
+                now,
+                Extent::Full,
+                &Tally { pages: 40, repaired: departed, departed, lags: false },
+            );
+        }
+        assert_eq!(schedule.start(second + REPEAT_DELAY, 0, COST), Some(Extent::Full));
     }
 
     #[test]
