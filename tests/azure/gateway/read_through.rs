@@ -14,7 +14,12 @@ use crate::bed::{AzureBed, HUBS, device, emulator, fail, ids};
 /// Starts a gateway that places devices. Azure throttles at its real quotas.
 async fn start() -> GatewayTest {
     let bed = AzureBed::real_time(emulator(), 1).await;
-    GatewayTest::on(bed, |settings| settings.placement = placement()).await
+    GatewayTest::on(bed, |settings| {
+        settings.placement = placement();
+        // A bulk request has half of this to route its devices. Beside a build, their CPU time alone can take 15 s.
+        settings.timeout_seconds = Some(60);
+    })
+    .await
 }
 
 async fn create_100_devices(test: GatewayTest) {
