@@ -59,7 +59,7 @@ class Headers(unittest.TestCase):
         self.expect_traces("first", "second")
 
     def test_each_batch_has_the_trace(self) -> None:
-        self.finish(self.connect([FOUND]).lookup_many(["d"] * 10_001))
+        self.finish(self.connect([FOUND] * 10_000, [FOUND]).lookup_many(["d"] * 10_001))
         self.expect_traces("first", "first")
 
     def test_call_and_its_report_have_the_trace(self) -> None:

@@ -792,7 +792,7 @@ def _location(row: dict[str, Any]) -> Location:
 
 def _rows(device_ids: list[str], batch: list[Any]) -> list[Location | NoHub]:
     rows: list[Location | NoHub] = []
-    for device_id, row in zip(device_ids, batch, strict=False):
+    for device_id, row in zip(device_ids, batch, strict=True):
         if type(row) is dict:
             rows.append(_location(row) if row["hub"] else _build(NoHub, row))
             continue
