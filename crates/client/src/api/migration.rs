@@ -8,7 +8,6 @@ use berth_proto::convert::ACTOR_KEY;
 use berth_proto::method::HasHeader;
 use berth_proto::v1;
 use berth_proto::v1::migration_service_client::MigrationServiceClient;
-use berth_proto::v1::move_service_client::MoveServiceClient;
 use berth_proto::v1::plan_migration_request::Message as PlanMessage;
 use berth_proto::v1::stage_migration_request::Message;
 use tokio::sync::mpsc;
@@ -161,26 +160,13 @@ impl Client {
         start: v1::PlanMigrationStart,
         chunks: impl Fn() -> mpsc::Receiver<v1::StageMigrationChunk>,
     ) -> Result<v1::PlanMigrationResponse, Error> {
-        self.plan_with_nudge(start, None, chunks).await
-    }
-
-    /// Like [`Self::plan_migration`], for a migration that will get `nudge` from [`Self::set_nudge`].
-    pub async fn plan_with_nudge(
-        &self,
-        start: v1::PlanMigrationStart,
-        nudge: Option<v1::Nudge>,
-        chunks: impl Fn() -> mpsc::Receiver<v1::StageMigrationChunk>,
-    ) -> Result<v1::PlanMigrationResponse, Error> {
         self.choose_cluster().await?;
         let client = self.with_deadline(PLAN_TIMEOUT);
         let mut attempts = 0;
         loop {
             let node = self.nodes.any();
             attempts += 1;
-            match client
-                .send(CallKind::OnceAt(&node), plan_request(start.clone(), nudge.clone(), chunks()))
-                .await
-            {
+            match client.send(CallKind::OnceAt(&node), plan_request(start.clone(), chunks())).await {
                 Ok((response, _)) => {
                     self.observe_message(response.header(), &node)?;
                     return response.downcast();
@@ -211,22 +197,11 @@ impl Client {
     }
 }
 
-fn plan_request(
-    start: v1::PlanMigrationStart,
-    mut nudge: Option<v1::Nudge>,
-    chunks: mpsc::Receiver<v1::StageMigrationChunk>,
-) -> Request {
+fn plan_request(start: v1::PlanMigrationStart, chunks: mpsc::Receiver<v1::StageMigrationChunk>) -> Request {
     let messages = tokio_stream::once(PlanMessage::Start(start))
         .chain(ReceiverStream::new(chunks).map(PlanMessage::Chunk))
         .map(|message| v1::PlanMigrationRequest { message: Some(message) });
     let open = move |channel, metadata: tonic::Request<()>| async move {
-        if nudge.is_some() {
-            let messages =
-                messages.map(move |plan| v1::PlanWithNudgeRequest { plan: Some(plan), nudge: nudge.take() });
-            let mut service =
-                MoveServiceClient::new(channel).max_encoding_message_size(STAGE_CHUNK_BYTES_MAX);
-            return service.plan_with_nudge(metadata.map(|()| messages)).await;
-        }
         let mut service =
             MigrationServiceClient::new(channel).max_encoding_message_size(STAGE_CHUNK_BYTES_MAX);
         service.plan_migration(metadata.map(|()| messages)).await
