@@ -12,7 +12,7 @@ mod topology;
 
 pub use assign::{check_precondition, resolve_status};
 pub(crate) use migration::check_target;
-pub use migration::{LEVEL_6_NEEDED, pause_after_restore};
+pub use migration::pause_after_restore;
 pub(crate) use topology::fields::{check_credential_ref, check_endpoint, check_host};
 
 use crate::{Command, Decision, Delta, Outcome, Proposal, Rejection, Revision, Timestamp, View, levels};

@@ -45,8 +45,6 @@ pub const CUT_OVER_EVIDENCE: u32 = 8;
 pub const RETIRED_MEMBERS: u32 = 9;
 /// An operator's `complete` abandons a cut-over's failed Traffic Manager step.
 pub const ABANDONED_TRAFFIC: u32 = 9;
-/// [`crate::Command::ClearScope`].
-pub const CLEAR_SCOPE: u32 = 10;
 /// The origin of a retired device says whether [a move has chosen its hub](crate::Mapping::is_retired_elsewhere).
 pub const RETIRED_ELSEWHERE: u32 = 10;
 /// A new scope [reads through](crate::Scope::read_through) unless its patch says otherwise.

@@ -23,7 +23,7 @@ mod target;
 mod traffic;
 mod waves;
 
-pub use crate::decide::{LEVEL_6_NEEDED, pause_after_restore};
+pub use crate::decide::pause_after_restore;
 pub use conflict::Conflict;
 pub use consent::accept_command;
 pub(crate) use enrollment::controlling_scope;

@@ -26,8 +26,8 @@ pub(crate) use create::check_target;
 pub(super) use create::create;
 
 /// The problem with an action that the cluster cannot apply yet.
-pub const LEVEL_6_NEEDED: &str = "the disconnect nudge, a change of nudge and a rollback that follows the devices need \
-                                  feature level 6; upgrade all nodes and wait ten minutes";
+const LEVEL_6_NEEDED: &str = "the disconnect nudge, a change of nudge and a rollback that follows the devices need \
+                              feature level 6; upgrade all nodes and wait ten minutes";
 /// Number of initial history entries that are never evicted.
 const HISTORY_PINNED: usize = 8;
 
