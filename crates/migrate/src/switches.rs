@@ -32,7 +32,7 @@ pub struct Switches {
 
 struct Check {
     /// The revision of the migration's last history entry. A wave, a pause or new consent needs a new check.
-    revision: Option<Revision>,
+    revision: Revision,
     /// The result of the last check that has ended.
     obstacle: Option<Option<Risk>>,
     /// The monotonic time at which the next check is due.
@@ -43,7 +43,7 @@ impl Switches {
     pub fn blocker(&self, migration: &Migration) -> Option<Risk> {
         let checks = self.checks.lock();
         let check =
-            checks.get(&migration.head.no).filter(|check| check.revision == last_change(migration))?;
+            checks.get(&migration.head.no).filter(|check| check.revision == migration.last_revision())?;
         check.obstacle.clone()?
     }
 }
@@ -56,7 +56,7 @@ impl Moves {
         }
         let term = &self.leader.term;
         let no = migration.head.no;
-        let revision = last_change(migration);
+        let revision = migration.last_revision();
         let now = term.clock.monotonic();
         let mut checks = self.switches.checks.lock();
         checks.retain(|other, check| {
@@ -103,10 +103,6 @@ impl Moves {
         let accept = risks.iter().map(|risk| risk.kind).collect();
         Some(Risk { accept, ..Risk::new(risks.first()?.kind, text) })
     }
-}
-
-fn last_change(migration: &Migration) -> Option<Revision> {
-    migration.history.values().next_back().map(|change| change.revision)
 }
 
 /// Returns the hubs of the next wave, and one member for each of its scopes. Another stamp's DPS must not hold the wave.

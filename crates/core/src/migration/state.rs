@@ -345,7 +345,8 @@ impl Migration {
         self.history.values().next().map_or(self.head.revision, |change| change.revision)
     }
 
-    pub(super) fn last_revision(&self) -> Revision {
+    /// Returns the revision of the last history entry.
+    pub fn last_revision(&self) -> Revision {
         self.history.values().next_back().map_or(self.head.revision, |change| change.revision)
     }
 

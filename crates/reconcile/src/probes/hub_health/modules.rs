@@ -65,7 +65,7 @@ impl ModuleQueries {
         let mut modules = modules.lock().await;
         let now = term.clock.monotonic();
         // An operator may have created or deleted modules before a start, a wave or a rollback.
-        let since = migration.history.values().next_back().map(|change| change.revision).unwrap_or_default();
+        let since = migration.last_revision();
         if let Some(has_modules) =
             modules.answers.iter_mut().find_map(|answer| answer.serve(device, since, now))
         {
