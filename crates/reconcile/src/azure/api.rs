@@ -13,7 +13,6 @@ use futures_util::future::BoxFuture;
 
 use super::errors::{AzureApiError, unless_missing};
 use super::listing::{Cursor, EnrollmentRow, GroupRow, IdentityRow, Listing, RegistrationRow};
-use crate::node::budget::millis;
 
 /// Maximum enrollments per bulk request (DPS REST API, bulk enrollment operations).
 pub const BULK_WRITE_MAX: usize = 10;
@@ -264,7 +263,7 @@ impl RegistrationRecord {
 
     /// Returns the time of the first registration since the record was last deleted.
     pub fn created(&self) -> Option<Timestamp> {
-        Some(Timestamp(millis(self.body.created_date_time_utc?.since_unix()?)))
+        crate::timestamp(self.body.created_date_time_utc)
     }
 
     /// Returns true if DPS has brought a twin along to the record's hub, or has reset it.

@@ -16,7 +16,7 @@ use berth_azure::{
 use berth_core::member_check::EnrollmentPolicy;
 use berth_core::reconcile::{ObservedIdentity, ObservedRegistration};
 use berth_core::secret::looks_secret;
-use berth_core::{DeviceId, HubName, RegistrationId, Scope, ScopeNo, Timestamp};
+use berth_core::{DeviceId, HubName, RegistrationId, Scope, ScopeNo};
 use futures_util::{Stream, StreamExt};
 use parking_lot::Mutex;
 use serde_json::Value;
@@ -529,8 +529,7 @@ fn parse_registration(
         AzureApiError::InvalidResponse(format!("registration `{azure_id}` is assigned, without {field}"))
     };
     let illegal = |error: berth_core::IdError| AzureApiError::InvalidResponse(error.to_string());
-    let updated = state.last_updated_date_time_utc.and_then(|at| at.since_unix());
-    let updated = updated.map(|at| Timestamp(u64::try_from(at.as_millis()).unwrap_or(u64::MAX)));
+    let updated = crate::timestamp(state.last_updated_date_time_utc);
     Ok(match &state.status {
         RegistrationStatus::Assigned => {
             let hub = state.assigned_hub.as_ref().ok_or_else(|| lacks("a hub"))?;
