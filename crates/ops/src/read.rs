@@ -8,9 +8,15 @@ pub async fn migration<C: Caller>(caller: &C, name: &str) -> Result<v1::Migratio
     caller.call(request).await?.migration.ok_or_else(|| C::missing("the migration"))
 }
 
-/// Reads all open migrations. The cluster limits their number.
 pub async fn open_migrations<C: Caller>(caller: &C) -> Result<Vec<v1::Migration>, C::Error> {
-    let mut request = v1::ListMigrationsRequest { open: true, ..Default::default() };
+    migrations(caller, v1::ListMigrationsRequest { open: true, ..Default::default() }).await
+}
+
+/// Reads all pages of a list of migrations, oldest first. The cluster limits their number.
+pub async fn migrations<C: Caller>(
+    caller: &C,
+    mut request: v1::ListMigrationsRequest,
+) -> Result<Vec<v1::Migration>, C::Error> {
     let mut all = Vec::new();
     loop {
         let page = caller.call(request.clone()).await?;

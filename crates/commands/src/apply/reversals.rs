@@ -3,6 +3,7 @@
 use berth_client::{Client, v1};
 use berth_io::shell;
 use berth_json::migration::{is_undone, number};
+use berth_ops::read;
 use v1::TopologyKind as Kind;
 use v1::migration_spec::Population;
 
@@ -19,20 +20,13 @@ pub(super) fn is_possible(desired: &v1::DesiredTopology) -> bool {
 /// Fails if a change of a dry run reverses a migration. It names the newest migration for each change.
 pub(super) async fn refuse(client: &Client, changes: &[v1::TopologyChange]) -> Result<(), Failure> {
     let suspects = Vec::from_iter(changes.iter().filter_map(|change| Some((change, suspect_field(change)?))));
-    let mut reversals = vec![None; suspects.len()];
-    let mut request = (!suspects.is_empty()).then(v1::ListMigrationsRequest::default);
-    while let Some(next) = request {
-        let page = client.migrations(next).await?;
-        for migration in &page.migrations {
-            for ((change, field), found) in suspects.iter().zip(&mut reversals) {
-                *found = reversal(migration, change, field).or(found.take());
-            }
-        }
-        let page_token = page.next_page_token;
-        request =
-            (!page_token.is_empty()).then(|| v1::ListMigrationsRequest { page_token, ..Default::default() });
+    if suspects.is_empty() {
+        return Ok(());
     }
-    let reversals = Vec::from_iter(reversals.into_iter().flatten());
+    let migrations = read::migrations(client, v1::ListMigrationsRequest::default()).await?;
+    let reversals = Vec::from_iter(suspects.into_iter().filter_map(|(change, field)| {
+        migrations.iter().rev().find_map(|migration| reversal(migration, change, field))
+    }));
     if reversals.is_empty() {
         return Ok(());
     }

@@ -46,19 +46,12 @@ impl Drill {
     }
 
     async fn remove_migrations(&self) -> Result<(), Failure> {
-        let mut request = v1::ListMigrationsRequest::default();
-        loop {
-            let page = self.client.migrations(request.clone()).await?;
-            for migration in page.migrations {
-                if migration.display_name == self.name && migration.population <= 1 {
-                    self.remove_migration(&migration.name).await?;
-                }
+        for migration in read::migrations(&self.client, v1::ListMigrationsRequest::default()).await? {
+            if migration.display_name == self.name && migration.population <= 1 {
+                self.remove_migration(&migration.name).await?;
             }
-            if page.next_page_token.is_empty() {
-                return Ok(());
-            }
-            request.page_token = page.next_page_token;
         }
+        Ok(())
     }
 
     /// Ends a migration without waiting for its device, and deletes it.
