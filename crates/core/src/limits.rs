@@ -12,8 +12,6 @@ pub const DPS_REGISTRATIONS_PER_MINUTE: u64 = 1_000;
 pub const HUB_DEVICES_MAX: u64 = 1_000_000;
 /// Maximum enrollments per bulk call. Berth assumes that the call counts as one operation; Azure does not document it.
 pub const DPS_BULK_ENROLLMENTS_MAX: u64 = 10;
-/// Maximum queued cloud-to-device messages per device (IoT Hub, quotas and throttling).
-pub const QUEUED_MESSAGES_MAX: u64 = 50;
 /// Berth's share of each hub quota, in percent. Devices that move need the rest.
 pub const HUB_PERCENT: u64 = 60;
 /// The most registrations that migrations may cause, in percent of DPS's operation quota. Azure may count a

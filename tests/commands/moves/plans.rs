@@ -46,7 +46,6 @@ fn plan_reports_estimates_and_writes_nothing() {
         "RESERVE AT",
         "Bottleneck: the connection quota of h2.example",
         "  300 devices connect to this hub = 300 connections",
-        "Note: queued cloud-to-device messages",
         "Warning: `h1.example` still accepts new devices",
     ] {
         assert!(report.out.contains(fragment), "{fragment}: {}", report.out);

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::estimate::time_ms;
 use super::{LimitKind, LimitOwner, PlannedLimit, PlannedSeats, PlannedTraffic, Planner};
-use crate::limits::{HUB_DEVICES_MAX, QUEUED_MESSAGES_MAX, QuotaConfig};
+use crate::limits::{HUB_DEVICES_MAX, QuotaConfig};
 use crate::migration::{Conflict, HUB_PAIRS_MAX, Mode, Population, capacity_error};
 use crate::risk::{Risk, RiskKind, Severity};
 use crate::{HubNo, ObjectKind, Rejection, StampNo, Topology, View};
@@ -54,15 +54,6 @@ impl Planner {
             advice.push(Risk { devices: self.retired, ..Risk::new(RiskKind::Retired, text) });
         }
         let members = self.members - self.retired;
-        if members > 0 {
-            let text = format!(
-                "queued cloud-to-device messages stay on the old hub: up to {QUEUED_MESSAGES_MAX} for \
-                 each of {} {}",
-                format_count(members),
-                pluralize("device", members)
-            );
-            advice.push(Risk::new(RiskKind::Assumption, text));
-        }
         // A nudge moves no device without DPS.
         if members > 0
             && !self.scopes.is_empty()
@@ -228,8 +219,8 @@ pub(super) fn source_lost_advice(
     limits: &[PlannedLimit],
     duration_ms: u64,
 ) -> Vec<Risk> {
-    let text = "each device gets its enrollment's initial twin, or keeps a twin that the target already has; its old identity \
-                and twin stay on the lost hub; when that hub answers, Berth restores the tags and desired properties, unless it \
+    let text = "each device gets its enrollment's initial twin, or keeps a twin that the target already has; its old identity, \
+                twin and queued messages stay on the lost hub; when that hub answers, Berth restores the tags and desired properties, unless it \
                 lacks hub credentials or you accept TWIN_NOT_CARRIED; the alternative is Azure's own hub \
                 failover (`az iot hub manual-failover`), which takes 10 minutes to 2 hours and keeps the host names, identities and twins";
     let mut risks = vec![Risk::new(RiskKind::SourceLost, text)];

@@ -190,7 +190,7 @@ pub(super) fn is_not_in_tier(error: &QueryError) -> bool {
 
 /// Names the facts that a failed read at an origin leaves open.
 pub(super) fn devices_at(hub: &Hub) -> String {
-    format!("{} for disabled identities, IoT Edge devices and modules", hub.name)
+    format!("{} for disabled identities, IoT Edge devices, modules and queued messages", hub.name)
 }
 
 /// Names the facts that a failed read at a destination leaves open.

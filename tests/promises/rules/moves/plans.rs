@@ -400,7 +400,11 @@ fn estimate_counts_azure_operations() {
         ]
     );
     assert_eq!(plan.costs, [CostChange { currency: "EUR".to_owned(), micros: -50_000_000_000 }]);
-    assert!(plan.advice[0].text.contains("up to 50 for each of 25,000 devices"), "{:?}", plan.advice);
+    assert!(
+        plan.advice.iter().any(|advice| advice.text.contains("bulk enrollment update as one")),
+        "{:?}",
+        plan.advice
+    );
 
     // A bulk update holds ten enrollments and never spans waves.
     let waves = vec![WaveSize::Devices(15), WaveSize::Rest];
