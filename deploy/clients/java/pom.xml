@@ -3,7 +3,7 @@
   <modelVersion>4.0.0</modelVersion>
   <groupId>berth</groupId>
   <artifactId>berth-client</artifactId>
-  <version>0.9.0</version>
+  <version>0.10.0</version>
   <description>Finds the IoT hub of a device through a local Berth agent</description>
   <licenses>
     <license>
