@@ -36,12 +36,21 @@ fn pasted_commands_address_the_same_cluster() {
         "this import: ",
         '\n',
     );
-    paste("BERTH_ENDPOINTS=$AT berth migrate plan --from h1.example --to h2.example", "Next: ", '\n');
+    paste("berth migrate plan --from h1.example --to h2.example --endpoints $AT", "Next: ", '\n');
     paste("berth migrate complete 1 --endpoints $AT 2>&1 | grep -o '`berth.*'", "`", '`');
     bed.json(&["migrate", "create", "--from", "h2.example", "--to", "h1.example"]);
     paste("berth migrate status 2 --endpoints $AT", "  or: ", '\n');
     bed.file("ids.txt", "d2\n");
     paste("berth import ids.txt --hub h1.example -o jsonl --endpoints $AT", "\"undo_command\":\"", '"');
+}
+
+#[test]
+fn hints_omit_the_flags_that_the_environment_supplies() {
+    let bed = CommandBed::with_topology();
+    bed.json(&["device", "assign", "d1", "--hub", "h1.example"]);
+    let plan = "export BERTH_ENDPOINTS=$AT; berth migrate plan --from h1.example --to h2.example";
+    let output = shell(&bed, plan);
+    assert!(output.out.contains("Next: berth ") && !output.out.contains("--endpoints"), "{}", output.out);
 }
 
 #[test]

@@ -72,11 +72,8 @@ impl Cli {
             cli.command,
             Command::Server(_) | Command::Certs(_) | Command::Restore(_) | Command::Recover(_)
         ) {
-            // A person may set a variable for one command only. A program that reads JSON keeps its environment.
-            let is_text = cli.common.output == Format::Table || matches.subcommand_name() == Some("watch");
-            let weakest = if is_text { ValueSource::EnvVariable } else { ValueSource::CommandLine };
             let ids = ["endpoints", "tls", "tls_name", "token_file"].into_iter();
-            for id in ids.filter(|id| matches.value_source(id) >= Some(weakest)) {
+            for id in ids.filter(|id| matches.value_source(id) == Some(ValueSource::CommandLine)) {
                 let values = matches.get_raw(id).into_iter().flatten().map(|raw| raw.to_string_lossy());
                 let (flag, value) =
                     (format!(" --{}", id.replace('_', "-")), Vec::from_iter(values).join(","));
