@@ -18,7 +18,7 @@ use berth_commands::screen::Screen;
 use berth_edge::metrics::cpu_seconds;
 use berth_emulator::Command as EmulatorCommand;
 use clap::Args;
-use rcgen::{CertifiedKey, generate_simple_self_signed};
+use rcgen::{CertificateParams, KeyPair, PKCS_ECDSA_P256_SHA256};
 
 use super::progress::PhaseProgress;
 use super::report::BenchReport;
@@ -180,8 +180,9 @@ fn spawn(
     extra_settings: &str,
 ) -> Result<(GatewayProcess, hub::Service), Failure> {
     let failed = |error: &dyn std::fmt::Display| Failure::refused(format!("cannot start a gateway: {error}"));
-    let CertifiedKey { cert, signing_key } =
-        generate_simple_self_signed([HOST.to_owned()]).map_err(|e| failed(&e))?;
+    let signing_key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(|e| failed(&e))?;
+    let params = CertificateParams::new([HOST.to_owned()]).map_err(|e| failed(&e))?;
+    let cert = params.self_signed(&signing_key).map_err(|e| failed(&e))?;
     let settings = azure.settings();
     let display = |path: Option<std::path::PathBuf>| path.unwrap_or_default().display().to_string();
     let credentials = settings.hub_credentials.unwrap_or_default();
