@@ -89,10 +89,13 @@ fn explain_error_page(response: http::Response<Body>) -> http::Response<Body> {
     {
         return response;
     }
-    tonic::Status::unavailable(format!(
-        "a proxy or a web server has answered with HTTP {status} instead of a node"
-    ))
-    .into_http()
+    let code = match status {
+        http::StatusCode::UNAUTHORIZED => tonic::Code::Unauthenticated,
+        http::StatusCode::FORBIDDEN => tonic::Code::PermissionDenied,
+        _ => tonic::Code::Unavailable,
+    };
+    let message = format!("a proxy or a web server has answered with HTTP {status} instead of a node");
+    tonic::Status::new(code, message).into_http()
 }
 
 /// Opens all connections of a client, so that leader hints and discovered nodes get the same protection as the
