@@ -28,6 +28,12 @@ use crate::probes::{ProbeHandler, Readiness};
 use crate::proxy::Proxy;
 use crate::start_error::StartError;
 
+/// The leader gives another scope's DPS a second. With no more than that, a stamp that hangs would fail the first call to
+/// each new device of the others, because the search needs its hubs.
+const READ_THROUGH_WAIT_MAX: Duration = Duration::from_secs(3);
+/// A device that is being created is usually unknown to DPS too, so its read-through only delays it.
+const CREATE_READ_THROUGH_WAIT_MAX: Duration = Duration::from_secs(1);
+
 /// Connection limit of the metrics and probe listener.
 const PROBE_CONNECTIONS_MAX: usize = 64;
 /// Interval between checks for hubs that have no credential.
@@ -143,8 +149,9 @@ impl Gateway {
             Loaded::new(&config).await?;
         let (gateway, own) = (certificate.clone(), client.tls().cloned());
         metrics.register_certificates(CertificateCollector { gateway, client: own, is_example: false });
-        let resolver = Resolver::new(client, options)?.with_stored_statuses();
-        let strict_resolver = resolver.with_last_resort(Source::Linearizable);
+        let resolver = Resolver::new(client, options)?.with_stored_statuses(READ_THROUGH_WAIT_MAX);
+        let linearizable = resolver.with_last_resort(Source::Linearizable);
+        let strict_resolver = linearizable.with_stored_statuses(CREATE_READ_THROUGH_WAIT_MAX);
         metrics.register_resolver(resolver.clone());
         let (calls, http) = (bind(config.listen)?, bind(config.http_listen)?);
         let amqp = bind_amqp(config.amqp_listen)?.unzip();
@@ -156,7 +163,7 @@ impl Gateway {
         let limiter = CallLimiter::new(&config.limits);
         let proxy = Proxy {
             resolver: resolver.with_first_step(config.first_step.clone()),
-            write_resolver: strict_resolver.with_first_step(config.first_step),
+            write_resolver: linearizable.with_first_step(config.first_step),
             strict_resolver,
             accept_loss: config.accept_loss,
             hubs,
