@@ -66,7 +66,8 @@ fn edge_labels_keep_other_labels_and_survive_a_resume() {
         {"deviceId": "plain", "parentScopes": []},
     ]);
     import(&bed, &twins, &[]).assert_exit(2, &["--hub"]);
-    let output = import(&bed, &twins, &["--hub", "h1.example", "--accept=DISPLACED", "--output", "json"]);
+    let output =
+        import(&bed, &twins, &["--hub", "h1.example", "--accept=DISPLACED,HUB_REPLACED", "--output", "json"]);
     output.assert_exit(0, &["from hub `h2.example` to `h1.example`", "`gate`"]);
     let summary: Value = serde_json::from_str(&output.out).unwrap();
     let id = summary["import_id"].as_str().unwrap();

@@ -171,3 +171,25 @@ fn dry_run_warns_of_too_many_label_sets() {
     bed.berth(&["import", &file, "--hub", "h1.example", "--dry-run"])
         .assert_exit(0, &["65,535 different label sets"]);
 }
+
+#[test]
+fn list_enables_what_a_list_has_disabled() {
+    let bed = bed_with_devices(0);
+    let list = |status| bed.file("team.csv", &format!("device_id,hub,status\nfixed,h1.example,{status}\n"));
+    run(&bed, &format!("import {}", list("disabled")));
+    run(&bed, &format!("import {}", list("enabled")));
+    assert_eq!(fields(&bed, "fixed", &["status"]), json!(["ASSIGNED"]));
+
+    run(&bed, "device assign fixed --status disabled");
+    refuse(&bed, &list("enabled"), "", &["ENABLED"]);
+}
+
+#[test]
+fn accepted_displacement_reverses_no_move() {
+    let bed = bed_with_devices(0);
+    let ids = bed.file("ids.txt", "a\n");
+    run(&bed, &format!("import {ids} --hub h1.example"));
+    run(&bed, "device move a --to h2.example");
+    bed.berth(&["import", &ids, "--hub", "h1.example", "--accept=DISPLACED"])
+        .assert_exit(1, &["HUB_REPLACED"]);
+}

@@ -82,8 +82,9 @@ fn cause(kind: Kind, loss: &Loss, default_hub: &str) -> String {
              clear its `revision`"
         ),
         Kind::HubReplaced => format!(
-            "the file would take {devices} off {}, which a migration, Azure or an operator has set; correct the file, \
-             or move the devices with `berth migrate run`",
+            "the file would take {devices} off {}, which a migration, Azure or an operator has set; if the file is \
+             outdated, take the hubs from `berth export`; if the devices have moved, run `berth reconcile sweep --watch`, \
+             and adopt what `berth reconcile drift` then lists; to move them, use a migration",
             loss.names("hub")
         ),
         Kind::Displaced => format!(
@@ -92,7 +93,9 @@ fn cause(kind: Kind, loss: &Loss, default_hub: &str) -> String {
             loss.names("hub")
         ),
         Kind::Enabled => {
-            format!("the file would enable {devices} that the directory has disabled; omit the status")
+            format!(
+                "the file would enable {devices} that the directory has disabled; to keep them disabled, omit the status"
+            )
         }
         Kind::LabelsRemoved => {
             format!(

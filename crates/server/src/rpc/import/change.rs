@@ -2,7 +2,8 @@
 
 use berth_consensus::directory::data_loss;
 use berth_core::{
-    Assign, HubNo, LABELS_MAX, Labels, Mapping, Origin, Precondition, Registration, Status, resolve_status,
+    Assign, EvidenceSource, HubNo, LABELS_MAX, Labels, Mapping, Origin, Precondition, Registration, Status,
+    resolve_status,
 };
 use berth_proto::error::ApiError;
 use berth_proto::v1::{ImportLossKind as Kind, ImportRefusals};
@@ -87,7 +88,7 @@ impl<'a> Change<'a> {
         {
             let kinds = [
                 (Kind::Displaced, !row.names_hub),
-                (Kind::HubReplaced, row.names_hub && current.origin != Origin::Imported),
+                (Kind::HubReplaced, current.origin != Origin::Imported),
                 (Kind::HubWithoutScope, row.names_hub && !self.has_scope()),
                 (Kind::HubInScope, self.has_scope()),
             ];
@@ -107,7 +108,10 @@ impl<'a> Change<'a> {
         let is_deliberate = self.row.revision == Some(self.current.revision);
         let needs_consent = match kind {
             Kind::Outdated | Kind::Displaced | Kind::LabelsOmitted | Kind::RegistrationReplaced => true,
-            Kind::Enabled => !is_deliberate,
+            // Nothing else can enable a device without DPS that the team's list has disabled.
+            Kind::Enabled => {
+                !is_deliberate && (self.has_scope() || self.current.evidence.source != EvidenceSource::Import)
+            }
             Kind::LabelsRemoved => !(is_deliberate && refusals.lists_labels),
             Kind::HubReplaced => !is_deliberate || self.has_scope(),
             _ => false,
