@@ -129,3 +129,16 @@ async fn disabled_copy_prevents_no_retirement() {
     bed.soon(1, async || is_retired(&bed).await).await;
     bed.stop().await;
 }
+
+#[tokio::test]
+async fn report_corrects_an_import_whose_hub_refuses_the_nodes_key() {
+    let bed = AzureBed::with_individuals(1).await;
+    let list = bed.dir.path().join("devices.csv");
+    std::fs::write(&list, format!("device_id,hub\n{ID},{B}\n")).unwrap();
+    bed.berth(&format!("import {} --accept HUB_REPLACED", list.display())).await;
+    let fault = serde_json::json!({ "operation": "hub", "host": B, "status": 401, "count": 9_999 });
+    bed.run(Command::FailNext { fault: serde_json::from_value(fault).unwrap() }).await;
+    bed.report_not_found(ID).await;
+    assert!(bed.are_at(&units(1), Some(A)));
+    bed.stop().await;
+}

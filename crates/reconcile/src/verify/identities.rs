@@ -178,7 +178,15 @@ impl Verifier {
             return Ok(HubFact::Exempt);
         }
         let priority = priority_of(case.trigger, &self.term.directory.newest(), case.mapping);
-        self.read_twin_within(hub, case.device, priority, HUB_WAIT_MAX).await.map_err(|error| {
+        let result = self.read_twin_within(hub, case.device, priority, HUB_WAIT_MAX).await;
+        // The key of a hub that a team is giving up can lapse. That hub has just told an app that it lacks the device,
+        // so an outdated import would otherwise stay for ever.
+        let is_missed =
+            case.trigger.follows_hub_miss() && case.mapping.is_some_and(|mapping| mapping.hub == Some(no));
+        if is_missed && result.as_ref().is_err_and(|error| error.cause.is_closed_hub()) {
+            return Ok(HubFact::Exempt);
+        }
+        result.map_err(|error| {
             // Sweeps, events and reports each repeat a check that has found no budget.
             if case.trigger.is_full_check() && !error.cause.is_budget_spent() {
                 self.queue_repeat(case.device, case.trigger, None);
