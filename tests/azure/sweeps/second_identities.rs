@@ -160,3 +160,14 @@ async fn carried_device_is_retired_after_its_last_identity_is_deleted() {
     bed.within(1, async || bed.are_at(&[ID.to_owned()], None)).await;
     bed.stop().await;
 }
+
+#[tokio::test]
+async fn later_sweep_notices_that_a_duplicate_is_in_use() {
+    let bed = AzureBed::with_individuals(1).await;
+    bed.create_identities(&[ID.to_owned()], B).await;
+    assert_eq!(drift_after_sweep(&bed).await, [DriftClass::Duplicate]);
+
+    bed.connect(ID, B).await;
+    assert_eq!(drift_after_sweep(&bed).await, [DriftClass::Pending]);
+    bed.stop().await;
+}

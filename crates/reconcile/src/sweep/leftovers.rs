@@ -58,7 +58,7 @@ impl SweepRun {
         is_listed
     }
 
-    /// Returns false if the connections of a device without DPS no longer give `class`. No row shows them.
+    /// Returns false if the connections of a device no longer give `class`. No row shows them.
     async fn connections_fit(
         &self,
         snapshot: &Snapshot,
@@ -67,7 +67,9 @@ impl SweepRun {
         class: DriftClass,
     ) -> bool {
         let (Suspect::Identity(other, row), Some(mapping)) = (suspect, mapping) else { return true };
-        if has_dps(snapshot, &row.device, mapping) || row.identity.status() == Some(Status::Disabled) {
+        let has_dps = has_dps(snapshot, &row.device, mapping);
+        // A device that was carried by hand in its sleep keeps its old record, and later uses the listed duplicate.
+        if (has_dps && class != DriftClass::Duplicate) || row.identity.status() == Some(Status::Disabled) {
             return true;
         }
         let topology = snapshot.topology();
@@ -76,7 +78,7 @@ impl SweepRun {
         };
         let azure = &self.term.azure;
         !azure.is_connected(other, &row.device).await
-            && azure.is_connected(own, &row.device).await == (class == DriftClass::Duplicate)
+            && (has_dps || azure.is_connected(own, &row.device).await == (class == DriftClass::Duplicate))
     }
 
     /// Remembers a finding that lasts until the suspect's row or mapping changes.
