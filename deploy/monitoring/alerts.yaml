@@ -124,7 +124,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "Nodes fail {{ $value | humanizePercentage }} of calls."
-          description: "Run `berth cluster status`, and find the failing method on the dashboard."
+          description: "Run `berth cluster status`, and find the failing method on the dashboard. Writes that a move holds count too."
 
       - alert: BerthShedding
         expr: rate(berth_rpc_shed_total[5m]) > 0

@@ -286,3 +286,16 @@ async fn evacuated_stamp_names_only_the_own_source_as_a_copy_hub() {
     }
     bed.stop().await;
 }
+
+#[tokio::test]
+async fn late_device_without_a_copy_is_not_held() {
+    let bed = AzureBed::with_individuals(1).await;
+    evacuate(&bed, "").await;
+    bed.pass_minutes(2, 60).await;
+    assert_eq!(hub_for(&bed, request(OperationKind::Write)).await.unwrap(), B);
+
+    bed.create_identities(&units(1), B).await;
+    bed.pass_minutes(1, 60).await;
+    hub_for(&bed, request(OperationKind::Write)).await.unwrap_err();
+    bed.stop().await;
+}

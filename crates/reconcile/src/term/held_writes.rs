@@ -23,9 +23,11 @@ pub(crate) struct WriteCheck {
     pub(crate) passes: bool,
     /// Whether the mapped hub had the twin, once it has answered.
     pub(crate) has_twin: Option<bool>,
+    /// The twin shows no connection and no recent activity.
+    pub(crate) is_idle: bool,
     /// The twin reads lacked budget, so the refusal says nothing about the device.
     pub(crate) is_postponed: bool,
-    /// A refusal stands until this time.
+    /// The result stands until this time. A pass that does not expire has 0.
     pub(crate) until_ms: u64,
     pub(crate) delays: Backoff,
     pub(crate) next_dps_ms: u64,
@@ -45,6 +47,7 @@ impl HeldWrites {
             doubt,
             passes: false,
             has_twin: None,
+            is_idle: false,
             is_postponed: false,
             until_ms: 0,
             delays: NEGATIVE_TTLS,

@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use berth_core::doubt::Doubt;
+use berth_core::doubt::{CONNECTION_LAG_MS, Doubt};
 use berth_core::migration::accept_command;
 use berth_core::reconcile::{DRIFT_TTL_MS, Evidence, HubFact, ObservedIdentity, Source, VerifyTrigger};
 use berth_core::risk::RiskKind;
@@ -30,6 +30,9 @@ use crate::term::held_writes::WriteCheck;
 const DPS_WAIT_MAX: Duration = Duration::from_secs(1);
 const ARRIVAL_POLL_MIN: Duration = Duration::from_millis(250);
 const LEAVING_TTL: Duration = Duration::from_secs(1);
+const NO_COPY_TTL: Duration = Duration::from_secs(30);
+/// A message to a device without recent activity waits only for this part of the usual time.
+const IDLE_IMPATIENCE: u32 = 6;
 const RETRY_AFTER_MAX: Duration = Duration::from_secs(60);
 
 impl Verifier {
@@ -46,6 +49,7 @@ impl Verifier {
             let mut check = self.term.held_writes.lock().last(device, epoch, doubt, now_ms);
             // These devices can leave at any moment, so no pass is remembered.
             check.passes &= !matches!(doubt, Doubt::Returning { .. } | Doubt::Leaving { .. });
+            check.passes &= check.until_ms == 0 || now_ms < check.until_ms;
             if !check.passes && now_ms >= check.until_ms {
                 check = self.share_write_check(device, &mapping, check).await?;
             }
@@ -62,6 +66,10 @@ impl Verifier {
                 && let Some(redirected_for) = self.redirected_for(device, &mapping)
             {
                 age = age.min(redirected_for);
+            }
+            // It is probably asleep, and its message would stall a sender that sends one at a time.
+            if matches!(doubt, Doubt::Leaving { .. }) && check.is_idle {
+                age *= IDLE_IMPATIENCE;
             }
             let retry_after =
                 if check.is_postponed { DEFAULT_DELAY } else { scale_delay(DEFAULT_DELAY, age) };
@@ -144,6 +152,17 @@ impl Verifier {
             let fact = self.read_for_doubt(mapping.hub, device).await;
             check.passes = self.shows_device(device, mapping, last.doubt, fact).await;
             check.has_twin = fact.is_answer().then_some(fact != HubFact::Lacks).or(last.has_twin);
+            let now = Timestamp(self.term.clock.now_ms());
+            let recently = Timestamp(now.0.saturating_sub(CONNECTION_LAG_MS));
+            check.is_idle = matches!(fact, HubFact::Has(_)) && !fact.is_used_since(Some(recently));
+            // A hub without a copy refuses the write itself until the device arrives. A cached refusal would hide a late
+            // arrival, and a sleeper can be awake for only seconds.
+            if let Doubt::Switched { since, .. } = last.doubt
+                && fact == HubFact::Lacks
+                && now.0 >= since.0 + millis(MOVE_GRACE_PERIOD)
+            {
+                return WriteCheck { passes: true, until_ms: now.0 + millis(NO_COPY_TTL), ..check };
+            }
         }
         // DPS has probably just created this identity. A hub can show its first activity five minutes late, or never.
         let has_appeared = (last.has_twin, check.has_twin) == (Some(false), Some(true));
@@ -255,7 +274,9 @@ fn describe(snapshot: &Snapshot, device: &DeviceId, mapping: &Mapping, doubt: Do
         Doubt::Switched { migration, .. } => {
             let advice = match snapshot.migrations().get(migration) {
                 Some(ended) if ended.head.phase.is_terminal() => ", or forget the migration",
-                Some(open) if open.spec.is_source_lost => ", or complete the evacuation",
+                Some(open) if open.spec.is_source_lost => {
+                    ", or roll back; if the hub is gone for good, complete the evacuation"
+                }
                 _ => ", or roll back",
             };
             let cause = format!(
@@ -279,7 +300,7 @@ fn describe(snapshot: &Snapshot, device: &DeviceId, mapping: &Mapping, doubt: Do
         Doubt::Marked(mark) => (
             format!("the device was last seen at {}", name(mark.hub)),
             format!(
-                "run `berth reconcile resolve {} --adopt`, or use --dismiss if that is another device",
+                "if it does not use that hub, run `berth reconcile resolve --dismiss {}`; if it does, use --adopt",
                 shell::operand(device.as_str())
             ),
         ),

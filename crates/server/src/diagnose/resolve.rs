@@ -112,7 +112,8 @@ impl Api {
         let Some(mut assign) = adopt(device, &mapping, &entry.drift) else {
             let advice = match aspect {
                 DriftAspect::StrayIdentity(_) => {
-                    "if the device uses that identity, delete its outdated record in DPS first"
+                    "if the device uses that identity, delete its outdated record in DPS first, or without DPS, \
+                     record its hub with `berth device move --mapping-only`; otherwise use --dismiss"
                 }
                 _ if entry.drift.class == DriftClass::Missing && entry.drift.theirs.hub.is_some() => {
                     "a scope that links that hub could not be read, so run `berth doctor`, and then sweep again"
