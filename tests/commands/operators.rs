@@ -80,6 +80,15 @@ fn move_never_creates_a_device() {
 }
 
 #[test]
+fn move_in_a_scope_without_a_host_needs_no_flag() {
+    let bed = bed_with_devices(1);
+    value(&bed, "scope create 0ne1");
+    value(&bed, "device assign d0 --scope 0ne1");
+    value(&bed, "device move d0 --to h2.example");
+    assert_eq!(value(&bed, "lookup d0")["hub"], "h2.example");
+}
+
+#[test]
 fn move_and_assign_choose_a_hub_of_a_stamp() {
     let bed = bed_with_devices(4);
     let line = format!("device move d0 --to prod-1 --request-id {}", uuid::Uuid::now_v7());
@@ -88,7 +97,7 @@ fn move_and_assign_choose_a_hub_of_a_stamp() {
     assert_eq!(value(&bed, "device move d0 --to prod-1")["moved"], false, "it is already in the stamp");
     run(&bed, "device assign new --hub stamp:prod-1").assert_exit(0, &["hub h3.example"]);
 
-    value(&bed, "scope create 0ne1 --linked-hub h3.example");
+    value(&bed, "scope create 0ne1 --service-host my-dps.example --linked-hub h3.example");
     value(&bed, "device assign d1 --scope 0ne1");
     run(&bed, "device move d1 --to prod-1").assert_exit(1, &["berth migrate create", "--mapping-only"]);
     value(&bed, "device move d1 --to prod-1 --mapping-only");

@@ -89,8 +89,13 @@ pub struct GlobalArgs {
 
 impl GlobalArgs {
     pub fn client(&self) -> Result<Client, Failure> {
+        self.client_with(berth_client::Options::default())
+    }
+
+    /// The flags replace the deadline and the actor of `options`.
+    pub(crate) fn client_with(&self, options: berth_client::Options) -> Result<Client, Failure> {
         let actor = self.actor.clone().unwrap_or_else(user);
-        let options = berth_client::Options { deadline: self.timeout, actor, ..Default::default() };
+        let options = berth_client::Options { deadline: self.timeout, actor, ..options };
         let client = Client::connect_with(&self.endpoints, options, self.credentials()?)?;
         connect_notice::spawn(self.endpoints.clone(), self.timeout, self.stderr.clone());
         Ok(client)

@@ -212,7 +212,7 @@ impl Facts {
                     "the device was revoked, and a move has mapped it to {hub}, which has no identity for it"
                 ),
                 format!(
-                    "run `berth device revoke {}`, which disables its identity at its other hubs",
+                    "run `berth device revoke --reason TEXT {}`, which disables its identity at its other hubs",
                     self.operand
                 ),
             ),
@@ -220,7 +220,7 @@ impl Facts {
                 "DISABLED",
                 format!("its mapping is disabled, but {hub} has an enabled identity for it"),
                 format!(
-                    "if it is revoked, run `berth device revoke {0}`; otherwise run \
+                    "if it is revoked, run `berth device revoke --reason TEXT {0}`; otherwise run \
                      `berth device assign --hub {hub} --status assigned --mapping-only {0}`",
                     self.operand
                 ),

@@ -18,7 +18,7 @@ pub fn for_copy(record: &v1::DriftRecord) -> Option<String> {
         return None;
     }
     Some(format!(
-        "`{}` is disabled, but its copy on {} may have the same keys and still admit it; `berth device revoke {} --reason TEXT` disables it if it has; \
+        "`{}` is disabled, but its copy on {} may have the same keys and still admit it; `berth device revoke --reason TEXT {}` disables it if it has; \
          otherwise disable the copy, which can also detach a nested IoT Edge device from its parent: {}",
         record.device_id,
         copy.hub,

@@ -195,6 +195,16 @@ impl Migrator {
         self.moves_or_blank().twins.losses_of_forgetting(no, accepted).await
     }
 
+    /// Finds a revoked one of `devices` whose identity at a lost hub Berth has yet to disable, with its evacuation.
+    pub async fn open_revocation(
+        &self,
+        snapshot: &Snapshot,
+        devices: &[&DeviceId],
+    ) -> QueryResult<Option<(DeviceId, HubName, MigrationNo)>> {
+        let Some(moves) = self.moves() else { return Ok(None) };
+        moves.twins.open_revocation(snapshot, devices).await
+    }
+
     /// Returns a warning for each enrollment group that has devices on hubs that it excludes.
     pub async fn group_warnings(&self) -> Vec<Risk> {
         let Some(moves) = self.moves() else { return Vec::new() };

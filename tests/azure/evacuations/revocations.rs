@@ -148,6 +148,21 @@ async fn old_identity_is_disabled_within_a_minute_of_the_return() {
 }
 
 #[tokio::test]
+async fn mapping_stays_until_the_old_identity_is_disabled() {
+    let bed = revoke_during_outage(true).await;
+    for devices in [STOLEN, "--status disabled --yes"] {
+        let (code, output) = bed.try_berth(&format!("device remove {devices}")).await;
+        assert!(code == 1 && output.contains(A), "{output}");
+    }
+    bed.berth(&format!("device remove {OTHER}")).await;
+
+    bed.set_outage(A, false).await;
+    bed.within(2, async || bed.try_berth(&format!("device remove {STOLEN}")).await.0 == 0).await;
+    assert_eq!(bed.admitting_hubs(STOLEN), [""; 0]);
+    bed.stop().await;
+}
+
+#[tokio::test]
 async fn rollback_does_not_enable_a_revoked_device() {
     let bed = revoke_during_outage(true).await;
     bed.reopen_first_hub().await;
@@ -257,5 +272,26 @@ async fn device_that_is_reinstated_during_the_evacuation_gets_its_twin() {
     bed.await_twin(STOLEN, "RESTORED").await;
     assert_eq!(bed.twin_values(STOLEN, B).await[0], json!({ "site": "pier" }));
     assert_eq!(bed.admitting_hubs(STOLEN), [B]);
+    bed.stop().await;
+}
+
+#[tokio::test]
+async fn revoked_device_that_has_never_left_does_not_block_the_rollback() {
+    let bed = revoke_during_outage(false).await;
+    bed.reopen_first_hub().await;
+    bed.berth("migrate rollback 1").await;
+    bed.reach(MigrationPhase::RolledBack).await;
+    bed.within(1, async || bed.admitting_hubs(STOLEN).is_empty()).await;
+    bed.assert_revoked().await;
+    bed.stop().await;
+}
+
+#[tokio::test]
+async fn scope_without_a_host_stays_open() {
+    let bed = AzureBed::with_individuals(1).await;
+    bed.berth(&format!("scope update {SCOPE} --service-host=")).await;
+    let (code, output) = bed.revoke("").await;
+    assert!(code == 1 && output.contains("may still connect through DPS"), "{output}");
+    assert_eq!(bed.admitting_hubs(STOLEN), [""; 0]);
     bed.stop().await;
 }

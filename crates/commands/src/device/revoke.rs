@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use berth_client::{Client, Error, v1};
+use berth_client::{Client, Error, Options, v1};
 use berth_core::DeviceId;
 use berth_io::shell;
 use berth_json::format::text;
@@ -14,12 +14,15 @@ use serde::Serialize;
 use v1::RevocationState as State;
 use v1::revoked_place::Place;
 
+use super::target::has_dps;
 use crate::failure::{EXIT_DONE, EXIT_REFUSED, Failure};
 use crate::options::GlobalArgs;
 use crate::screen::{Format, Screen};
 use crate::table::{Column, cell};
 
 const IDS_MAX: usize = 100;
+/// Even a healthy revocation outlasts the default attempt. Its repeat would report that all was already disabled.
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(30);
 /// A revocation waits for DPS's lag, for budgets, and for the timeouts of each hub that is down.
 const TIMEOUT_MIN: Duration = Duration::from_secs(120);
 /// More would only wait for the registry's small quota, until their waits time out.
@@ -98,7 +101,7 @@ pub(super) async fn run(
     mut args: RevokeArgs,
     screen: &mut Screen,
 ) -> Result<u8, Failure> {
-    let client = common.client()?;
+    let client = common.client_with(Options { attempt_timeout: ATTEMPT_TIMEOUT, ..Options::default() })?;
     args.ids.sort();
     args.ids.dedup();
     for id in &args.ids {
@@ -162,17 +165,12 @@ pub(super) async fn refuse_in_dps(
     current: &v1::Mapping,
 ) -> Result<(), Failure> {
     let id = &assignment.device_id;
-    let name = if assignment.scope.is_empty() { current.scope.clone() } else { assignment.scope.clone() };
-    if name.is_empty() || current.status() == v1::MappingStatus::Disabled {
-        return Ok(());
-    }
-    let scope = client.get_scope(v1::GetScopeRequest { name, ..Default::default() }).await?.scope;
-    if scope.is_none_or(|scope| scope.service_host.is_empty()) {
+    if current.status() == v1::MappingStatus::Disabled || !has_dps(client, assignment, current).await? {
         return Ok(());
     }
     Err(Failure::refused(format!(
-        "--status disabled would not bar `{id}` from DPS or its hub, so nothing has changed; run `berth device revoke {} \
-         --reason TEXT`, or add --mapping-only",
+        "--status disabled would not bar `{id}` from DPS or its hub, so nothing has changed; run `berth device revoke \
+         --reason TEXT {}`, or add --mapping-only",
         shell::operand(id)
     )))
 }

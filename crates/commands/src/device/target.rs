@@ -37,14 +37,28 @@ pub(super) async fn resolve(
     Ok(())
 }
 
-/// Refuses to change the hub of a device that has a scope. Lookups would name a hub that lacks the device.
+/// Returns true if the device will be in a scope that Berth reads. In any other, only an operator records a change.
+pub(super) async fn has_dps(
+    client: &Client,
+    assignment: &v1::DeviceAssignment,
+    current: &v1::Mapping,
+) -> Result<bool, Failure> {
+    let name = if assignment.scope.is_empty() { current.scope.clone() } else { assignment.scope.clone() };
+    if name.is_empty() {
+        return Ok(false);
+    }
+    let scope = client.get_scope(v1::GetScopeRequest { name, ..Default::default() }).await?.scope;
+    Ok(scope.is_some_and(|scope| !scope.service_host.is_empty()))
+}
+
+/// Refuses to change the hub of a device whose scope Berth reads. Lookups would name a hub that lacks the device.
 pub(super) async fn refuse_in_scope(
     client: &Client,
     assignment: &v1::DeviceAssignment,
     current: &v1::Mapping,
 ) -> Result<(), Failure> {
-    let has_scope = !current.scope.is_empty() || !assignment.scope.is_empty();
-    if !has_scope || current.hub.is_empty() || assignment.hub.is_empty() || assignment.hub == current.hub {
+    let changes_hub = !current.hub.is_empty() && !assignment.hub.is_empty() && assignment.hub != current.hub;
+    if !changes_hub || !has_dps(client, assignment, current).await? {
         return Ok(());
     }
     // Only the node knows all names of a hub.

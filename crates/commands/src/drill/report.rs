@@ -202,7 +202,7 @@ const UNCHECKED: [[&str; 3]; 18] = [
     ],
     [
         "group-block",
-        "A disabled individual enrollment blocks a member of a symmetric key group.",
+        "A disabled individual enrollment blocks a member of a group, also of an X.509 group.",
         "the drill revokes no device",
     ],
     [

@@ -88,6 +88,10 @@ impl MemberCheck {
             PollResult::Confirmed | PollResult::NoHub(NoHubReason::Unassigned | NoHubReason::Unknown) => {
                 self.accept_enrollment();
             }
+            // A revoked device never registers again, so the rollback would wait for ever. Its identity decides.
+            _ if self.member.is_disabled && self.is_disabled() => {
+                self.send(CheckRequest::ReadIdentity(self.member.source));
+            }
             PollResult::NoHub(NoHubReason::Disabled) => self.block(ENROLLMENT_DISABLED),
             _ if self.is_disabled() => self.block(ENROLLMENT_DISABLED),
             // An immediate rollback has switched lookups, but DPS still has the device at another hub. Calls to it fail

@@ -151,7 +151,7 @@ impl Affected {
                 if self.found == 1 { "has" } else { "have" }
             ),
             RiskKind::Revoked => "Berth does not redirect a disabled device, because DPS could enable it at the new hub; \
-                 if it is revoked, disable its enrollment too with `berth device revoke ID`; if it is decommissioned, run `berth device remove ID`"
+                 if it is revoked, disable its enrollment too with `berth device revoke ID --reason TEXT`; if it is decommissioned, run `berth device remove ID`"
                 .to_owned(),
             RiskKind::EnrollmentDisabled => {
                 "DPS refuses to register a device whose enrollment is disabled; enable the enrollment to move it".to_owned()

@@ -2,10 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use berth_core::migration::{LostSource, MemberOutcome, RESTORE_WITHIN_MS, TwinFate};
+use berth_core::migration::{LostSource, MemberOutcome, Phase, RESTORE_WITHIN_MS, TwinFate};
 use berth_core::risk::{Affected, Risk, RiskKind};
 use berth_core::{
-    ChunkNo, DeviceId, Epoch, Hub, HubNo, Mapping, MigrationNo, Revision, Status, Timestamp, counted,
+    ChunkNo, DeviceId, Epoch, Hub, HubNo, Mapping, MigrationNo, Origin, Revision, Status, Timestamp, counted,
 };
 use berth_reconcile::{QueryError, QueryResult, Term, has_dps};
 use berth_store::machine::{RowDamage, Snapshot};
@@ -26,6 +26,8 @@ pub struct Counts {
     pub protected: u64,
     /// The members that may still be at the lost hub, although lookups name another.
     pub stranded: Affected,
+    /// The stragglers that lookups have followed back to the lost hub. DPS still sends them away, without their twins.
+    pub redirected: Affected,
 }
 
 #[derive(Default)]
@@ -130,6 +132,14 @@ impl Census {
         let is_confirmed = snapshot.counted_unreachable_by(device.as_str(), mapping).is_none();
         if !is_home && snapshot.migrations().stranded_by(snapshot.topology(), mapping).is_some() {
             self.counts.stranded.add(device.as_str());
+        }
+        let has_stayed = is_home && mapping.origin != Origin::Migrated && head.phase == Phase::Completed;
+        if has_stayed
+            && mapping.status == Status::Assigned
+            && source.restores_twins()
+            && snapshot.twin_mark(head.no, &device)?.is_none()
+        {
+            self.counts.redirected.add(device.as_str());
         }
         let Some(fate) = fate else { return Ok(()) };
         self.counts.fates.entry(fate).or_default().add(device.as_str());

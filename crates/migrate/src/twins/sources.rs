@@ -3,9 +3,9 @@
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
-use berth_core::migration::{Migration, TwinFate};
+use berth_core::migration::{LostSource, Migration, TwinFate, accept_command};
 use berth_core::risk::{Affected, Risk, RiskKind, RiskKinds};
-use berth_core::{DeviceId, Epoch, HubName, HubNo, MigrationNo, counted};
+use berth_core::{DeviceId, Epoch, HubName, HubNo, MigrationNo, Status, counted};
 use berth_edge::tasks::{Task, Tasks};
 use berth_reconcile::{Leader, QueryResult};
 use berth_store::machine::Snapshot;
@@ -109,7 +109,47 @@ impl LeftTwins {
     /// Like [`Self::withheld`], for the destinations of an open migration. Accepting `NOT_CHECKED` ends the wait.
     pub fn withheld_from(&self, migration: &Migration) -> Option<String> {
         migration.unaccepted().filter(|kinds| kinds.has(RiskKind::NotChecked))?;
-        migration.routes().find_map(|(_, destination, _)| self.withheld(destination))
+        let text = migration.routes().find_map(|(_, destination, _)| self.withheld(destination))?;
+        let command = accept_command(migration.head.no, RiskKind::NotChecked.into());
+        Some(format!("{text}; to risk that, run `{command}`"))
+    }
+
+    /// Finds a revoked one of `devices` whose identity at a lost hub Berth has yet to disable.
+    pub async fn open_revocation(
+        &self,
+        snapshot: &Snapshot,
+        devices: &[&DeviceId],
+    ) -> QueryResult<Option<(DeviceId, HubName, MigrationNo)>> {
+        let term = &self.leader.term;
+        let is_disabled = |device: &&DeviceId| matches!(snapshot.device(*device), Ok(Some(mapping)) if mapping.status == Status::Disabled);
+        let sources = snapshot.migrations().lost_sources(snapshot.topology());
+        if sources.is_empty() || !devices.iter().any(is_disabled) {
+            return Ok(None);
+        }
+        for source in sources {
+            let no = source.migration.head.no;
+            let census = Census::take(term, no, source.hub.no).await?;
+            if let Some(device) = self.unclosed(&source, &census).find(|device| devices.contains(device)) {
+                return Ok(Some((device.clone(), source.hub.name.clone(), no)));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Returns the revoked members whose old identities Berth can disable, and has not seen disabled.
+    fn unclosed<'a>(
+        &self,
+        source: &LostSource<'_>,
+        census: &'a Census,
+    ) -> impl Iterator<Item = &'a DeviceId> + use<'a> {
+        let has_credential = self.leader.term.azure.has_credential(source.hub);
+        let key = (source.migration.head.no, source.hub.no);
+        let report = self.reports.lock().get(&key).cloned().unwrap_or_default();
+        census
+            .revoked
+            .iter()
+            .filter(move |(_, device, epoch)| has_credential && report.closed.get(device) != Some(epoch))
+            .map(|(_, device, _)| device)
     }
 
     /// Returns what Berth could no longer look after if it forgot a migration, apart from the `accepted` kinds.
@@ -122,25 +162,26 @@ impl LeftTwins {
         });
         let mut risks = Vec::new();
         for source in sources {
-            let (key, hub) = ((source.migration.head.no, source.hub.no), &source.hub.name);
-            let Census { mut counts, revoked, .. } = Census::take(term, key.0, key.1).await?;
+            let hub = &source.hub.name;
+            let census = Census::take(term, source.migration.head.no, source.hub.no).await?;
+            let mut open = Affected::default();
+            self.unclosed(&source, &census).for_each(|device| open.add(device.as_str()));
+            let mut counts = census.counts;
             let waiting =
                 [TwinFate::Waits, TwinFate::Denied].into_iter().filter_map(|fate| counts.fates.remove(&fate));
             let mut losses = Vec::from_iter(waiting.map(|twins| {
                 (RiskKind::TwinNotCarried, twins, format!("Berth would not restore the twins at {hub}"))
             }));
             losses.push((
+                RiskKind::TwinNotCarried,
+                counts.redirected,
+                format!("the evacuation has redirected devices that are still at {hub}, and they would leave without their twins"),
+            ));
+            losses.push((
                 RiskKind::LeftBehind,
                 counts.stranded,
                 format!("apps could get \"not found\" for the devices left at {hub}"),
             ));
-            let mut open = Affected::default();
-            let report = self.reports.lock().get(&key).cloned().unwrap_or_default();
-            for (_, device, epoch) in revoked.iter().filter(|_| term.azure.has_credential(source.hub)) {
-                if report.closed.get(device) != Some(epoch) {
-                    open.add(device.as_str());
-                }
-            }
             losses.push((
                 RiskKind::Revoked,
                 open,

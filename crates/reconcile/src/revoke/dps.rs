@@ -44,6 +44,12 @@ impl Revocation<'_> {
                     Err(error) => {
                         (RevocationState::Unknown, format!("the device has no scope, and {}", error.problem))
                     }
+                    _ if self.mapping.scope.is_some() => (
+                        RevocationState::Open,
+                        "its scope has no DPS host; disable its enrollment yourself, or set --service-host with \
+                         `berth scope update` and repeat the command"
+                            .to_owned(),
+                    ),
                     _ => (RevocationState::Closed, "the device has no scope that Berth reads".to_owned()),
                 };
                 return DpsResult { place: place(Place::Scope(String::new()), state, detail), ..result };
@@ -52,7 +58,11 @@ impl Revocation<'_> {
         result.is_known = true;
         let name = Place::Scope(scope.name.to_string());
         let id = self.leader.ids.known_registration(scope.no, self.device, Some(self.mapping));
-        let mut command = id.map(|id| az::disable_enrollment(&scope.service_host, id.as_str()));
+        // Until DPS answers, the device may be a member of a group, and then has no enrollment to disable.
+        let mut command = id.map(|id| {
+            let (dps, id) = (&scope.service_host, id.as_str());
+            format!("{} || {}", az::disable_enrollment(dps, id), az::block_registration(dps, id))
+        });
         result.place = match self.disable(&scope, &mut result, &mut command).await {
             Ok((state, detail)) => place(name, state, detail),
             Err(error) => RevokedPlace {

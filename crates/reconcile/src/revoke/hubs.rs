@@ -72,7 +72,7 @@ impl Revocation<'_> {
             Err(error) => {
                 let mut place = self.failed(hub, RevocationState::Open, &error);
                 if is_lost && !needs_operator(&error) && self.mapping.hub != Some(hub.no) {
-                    place.detail += "; Berth will disable the old identity when this lost hub answers, unless you remove the mapping";
+                    place.detail += "; Berth will disable the old identity when this lost hub answers";
                 }
                 result.place = Some(place);
             }

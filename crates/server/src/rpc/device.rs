@@ -132,6 +132,7 @@ impl Api {
             DeviceId::parse(&request.device_id).map_err(|error| ApiError::invalid("device_id", error))?;
         let precondition = precondition_from(request.precondition.as_ref());
         let before = self.state_before(write.validate_only()).await?;
+        self.check_removal(&before, &[&device]).await?;
         let azure_prevails = has_scope(&before, &device);
         let command = Command::Remove(Remove { device, precondition });
         let departures = Departures::predict(&before, &command);

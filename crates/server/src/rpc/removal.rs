@@ -3,8 +3,10 @@
 use berth_core::{Command, DeviceId, Remove};
 use berth_proto::convert::precondition_from;
 use berth_proto::error::ApiError;
-use berth_proto::v1::{BatchRemoveRequest, BatchRemoveResponse};
-use tonic::{Request, Response, Status};
+use berth_proto::v1::{BatchRemoveRequest, BatchRemoveResponse, ErrorReason};
+use berth_reconcile::overloaded_error;
+use berth_store::machine::Snapshot;
+use tonic::{Code, Request, Response, Status};
 
 use super::Api;
 use super::common::{WriteContext, request_actor};
@@ -27,10 +29,28 @@ impl Api {
                 DeviceId::parse(id).map_err(|error| ApiError::invalid(format!("device_ids[{n}]"), error))?;
             removes.push(Remove { device, precondition });
         }
+        let before = self.state_before(write.validate_only()).await?;
+        self.check_removal(&before, &Vec::from_iter(removes.iter().map(|remove| &remove.device))).await?;
         let command = Command::BatchRemove(removes);
-        let departures = Departures::predict(&self.state_before(write.validate_only()).await?, &command);
+        let departures = Departures::predict(&before, &command);
+        drop(before);
         let (header, outcome) = self.execute(&write, command).await?;
         let left_migrations = departures.at(outcome.revision());
         Ok(Response::new(BatchRemoveResponse { header: Some(header), left_migrations }))
+    }
+
+    /// Fails if only its mapping makes Berth disable a stolen device at a lost hub. It could connect there again.
+    pub(super) async fn check_removal(
+        &self,
+        before: &Snapshot,
+        devices: &[&DeviceId],
+    ) -> Result<(), ApiError> {
+        let open = self.migrator.open_revocation(before, devices).await.map_err(|_| overloaded_error())?;
+        let Some((device, hub, no)) = open else { return Ok(()) };
+        let message = format!(
+            "`{device}` is revoked, and Berth needs its mapping to disable its identity at {hub}; remove it after that hub \
+             has answered; if the hub is gone for good, first end migration {no} and run `berth migrate forget {no}`"
+        );
+        Err(ApiError::with_reason(Code::FailedPrecondition, ErrorReason::RiskNotAccepted, message))
     }
 }
