@@ -55,3 +55,5 @@ pub const MARKS: u32 = 11;
 pub const CONSENT: u32 = 11;
 /// [`crate::MigrationAction::MarkTwins`], and an immediate rollback after one that follows the devices.
 pub const LEFT_TWINS: u32 = 11;
+/// The arrival of a member does not settle it if Azure has never confirmed it at its source.
+pub const SLEEPERS: u32 = 11;

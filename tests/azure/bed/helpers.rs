@@ -182,6 +182,16 @@ impl AzureBed {
         self.set_throttles(true).await;
     }
 
+    pub async fn add_module(&self, id: &str, hub: &str) {
+        let body = serde_json::json!({ "deviceId": id, "moduleId": "sensor" }).to_string();
+        let path = ["devices", id, "modules", "sensor"];
+        let query = Some("api-version=2021-04-12");
+        let headers = http::HeaderMap::new();
+        let call =
+            berth_azure::Relay::new("put module", http::Method::PUT, &path, query, headers, body.into());
+        self.hubs[hub].relay(&call, Duration::from_secs(60)).await.map(drop).unwrap();
+    }
+
     pub async fn delete_record(&self, id: &str) {
         self.dps.delete_registration(&id.parse().unwrap(), &IfMatch::Any).await.unwrap();
     }

@@ -4,12 +4,13 @@ use std::time::Duration;
 
 use berth_azure::IfMatch;
 use berth_azure::dps::ReprovisionPolicy;
+use berth_azure::hub::DeviceStatus;
 use berth_client::v1::MigrationPhase;
 use berth_emulator::{Clock as _, Command};
 use serde_json::{Value, json};
 
 use crate::bed::helpers::{A, B, units};
-use crate::bed::{AzureBed, fail};
+use crate::bed::{AzureBed, device, fail};
 
 const FIRST: &str = "unit-000000";
 const SECOND: &str = "unit-000001";
@@ -249,5 +250,71 @@ async fn status_and_diagnosis_say_that_the_hub_answers_again() {
     bed.within(5, async || bed.try_berth("status").await.1.contains("answers again")).await;
     let (_, diagnosis) = bed.try_berth(&format!("reconcile device {FIRST}")).await;
     assert!(diagnosis.contains("again") && diagnosis.contains("migrate rollback 1"), "{diagnosis}");
+    bed.stop().await;
+}
+
+#[tokio::test]
+async fn handover_home_redirects_a_sleeper_that_has_never_left() {
+    let bed = with_twins().await;
+    bed.lose_first_hub("").await;
+    bed.arrive(&units(1)).await;
+    bed.berth("migrate complete 1 --stragglers 1").await;
+    bed.reach(MigrationPhase::Completed).await;
+    bed.reopen_first_hub().await;
+    bed.berth(&format!("migrate create {SECOND} --to {A} --automatic")).await;
+    bed.hint(SECOND).await;
+    assert_home_with(&bed, SECOND, old_values()).await;
+    bed.stop().await;
+}
+
+#[tokio::test]
+async fn way_home_holds_a_device_whose_modules_have_survived() {
+    let bed = with_twins().await;
+    bed.add_module(FIRST, A).await;
+    bed.lose_first_hub("").await;
+    bed.arrive(&units(2)).await;
+    bed.reopen_first_hub().await;
+    bed.berth("migrate rollback 1").await;
+    assert_home_with(&bed, SECOND, old_values()).await;
+    bed.await_status("--accept MODULES").await;
+    assert_eq!(bed.enrolled_hub(FIRST).await, B);
+
+    bed.berth("migrate resume 1 --accept MODULES").await;
+    assert_home_with(&bed, FIRST, old_values()).await;
+    bed.stop().await;
+}
+
+#[tokio::test]
+async fn device_that_is_deleted_during_the_outage_delays_no_twin() {
+    let bed = during_outage().await;
+    bed.delete_identities(&units(1), B).await;
+    bed.reopen_first_hub().await;
+    bed.await_twin(SECOND, "RESTORED").await;
+    bed.within(15, async || bed.twin_of_member(FIRST).await.is_null()).await;
+    bed.stop().await;
+}
+
+#[tokio::test]
+async fn device_that_another_tool_disables_during_the_outage_stays_out() {
+    let bed = during_outage().await;
+    let mut identity = bed.hubs[B].identity(&device(FIRST)).await.unwrap();
+    identity.status = Some(DeviceStatus::Disabled);
+    bed.hubs[B].put_identity(&identity, &IfMatch::Any).await.unwrap();
+    bed.reopen_first_hub().await;
+    bed.within(2, async || bed.admitting_hubs(FIRST).is_empty()).await;
+    bed.stop().await;
+}
+
+#[tokio::test]
+async fn forget_is_refused_while_a_straggler_is_back_but_redirected() {
+    let bed = with_twins().await;
+    bed.lose_first_hub("").await;
+    bed.berth("migrate complete 1 --stragglers 2").await;
+    bed.reach(MigrationPhase::Completed).await;
+    bed.reopen_first_hub().await;
+    bed.finish_sweep().await;
+    bed.within(10, async || bed.are_at(&units(2), Some(A))).await;
+    let (code, output) = bed.try_berth("migrate forget 1").await;
+    assert!(code == 1 && output.contains("--accept TWIN_NOT_CARRIED"), "{output}");
     bed.stop().await;
 }

@@ -114,20 +114,7 @@ impl Fleet {
                     .await;
                 self.sleeper = Some("m0");
             }
-            Fact::Module => {
-                let body = json!({ "deviceId": "m0", "moduleId": "sensor" }).to_string();
-                let path = ["devices", "m0", "modules", "sensor"];
-                let query = Some("api-version=2021-04-12");
-                let call = berth_azure::Relay::new(
-                    "put module",
-                    http::Method::PUT,
-                    &path,
-                    query,
-                    http::HeaderMap::new(),
-                    body.into(),
-                );
-                self.bed.hubs[A].relay(&call, std::time::Duration::from_secs(60)).await.map(drop).unwrap();
-            }
+            Fact::Module => self.bed.add_module("m0", A).await,
         }
         self.bed.pass_query_lag();
     }

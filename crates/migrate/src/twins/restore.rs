@@ -7,11 +7,14 @@ use std::time::Duration;
 use berth_core::hop::OldTwin;
 use berth_core::member_check::{EnrollmentPolicy, Hindrance, TWIN_WAITS};
 use berth_core::migration::{RESTORE_WITHIN_MS, TwinFate};
-use berth_core::reconcile::{CLOCK_SKEW_MARGIN_MS, ObservedRegistration, VerifyTrigger};
+use berth_core::reconcile::{
+    CLOCK_SKEW_MARGIN_MS, DPS_LAG_MS, ObservedIdentity, ObservedRegistration, VerifyTrigger,
+};
 use berth_core::{Command, DeviceId, Hub, HubNo, MarkTwins, MigrationAction, MigrationNo, MigrationStep};
 use berth_reconcile::{
-    DeviceQuery, EnrollmentRecord, FailureCause, GroupRow, Leader, LeftTwin, Priority, QueryError,
-    QueryResult, RegistrationRecord, TwinValues, TwinWrite, has_dps, left_twin, timestamp,
+    DeviceQuery, EnrollmentRecord, EpochCache, FailureCause, GroupRow, Leader, LeftTwin, Priority,
+    QueryError, QueryResult, RegistrationRecord, TwinValues, TwinWrite, has_dps, left_twin, timestamp,
+    twin_identity,
 };
 use parking_lot::Mutex;
 
@@ -24,12 +27,16 @@ const GROUPS_AGE_MAX: Duration = Duration::from_secs(60);
 const LISTING_TIME_MAX: Duration = Duration::from_secs(2);
 /// The listings of the groups should show a new registration record after this time.
 const LISTED_WITHIN_MS: u64 = 5 * 60_000;
+const ABSENCE_MIN: Duration = Duration::from_millis(2 * DPS_LAG_MS);
+const MISS_KEPT_MS: u64 = 3_600_000;
 
 pub struct Restorer {
     leader: Arc<Leader>,
     groups: Arc<Groups>,
     /// The devices whose twins are being restored. A second merge could undo a deletion.
     busy: Mutex<BTreeSet<DeviceId>>,
+    /// The hub that has lacked each device, although DPS has named it.
+    missed: Mutex<EpochCache<DeviceId, HubNo>>,
 }
 
 struct Claim<'a>(&'a Restorer, &'a DeviceId);
@@ -49,7 +56,7 @@ struct Setup {
 
 impl Restorer {
     pub fn new(leader: Arc<Leader>, groups: Arc<Groups>) -> Self {
-        Self { leader, groups, busy: Mutex::default() }
+        Self { leader, groups, busy: Mutex::default(), missed: Mutex::default() }
     }
 
     /// Restores any twin that a member has left at its destination. If it still waits, this also returns the reason.
@@ -145,8 +152,11 @@ impl Restorer {
         let old = TwinValues::of(&old);
         for _ in 0..WRITE_ATTEMPTS {
             let twin = azure.twin(hub, device, Priority::Spare).await?;
-            let twin =
-                twin.ok_or_else(|| QueryError::permanent(format!("{} has no twin for it", hub.name)))?;
+            // Any tool can disable the device during the outage. Unless the mapping shows that, the old hub would admit it.
+            if twin.as_ref().is_none_or(|twin| twin_identity(twin) == ObservedIdentity::Disabled) {
+                self.leader.verifier.verify_now(VerifyTrigger::Revocation, device, query.mapping.epoch).await;
+            }
+            let Some(twin) = twin else { return self.fate_without_twin(query, hub).await };
             let current = TwinValues::of(&twin);
             let (initial, since, is_partial) = (setup.initial.as_deref(), left.since, left.is_partial);
             let merged = Merge { old: &old, current: &current, initial, since, is_partial }.run();
@@ -163,6 +173,23 @@ impl Restorer {
             }));
         }
         Err(QueryError::permanent("its twin keeps changing"))
+    }
+
+    /// A device that was deleted during the outage needs no twin, and its group must not wait for one.
+    ///
+    /// DPS deletes the identity of a moving device before it shows the new hub, so the absence must outlast that lag.
+    async fn fate_without_twin(&self, query: &DeviceQuery, hub: &Hub) -> QueryResult<Option<TwinFate>> {
+        let (term, device) = (&self.leader.term, &query.device);
+        if term.azure.identity(hub, device, Priority::Spare).await? == ObservedIdentity::Missing {
+            let (epoch, now_ms) = (query.mapping.epoch, term.clock.now_ms());
+            let mut missed = self.missed.lock();
+            match missed.get(device, epoch, now_ms).filter(|(no, _)| *no == hub.no) {
+                Some((_, age)) if age >= ABSENCE_MIN => return Ok(Some(TwinFate::Unneeded)),
+                Some(_) => {}
+                None => missed.put(device.clone(), epoch, hub.no, MISS_KEPT_MS, now_ms),
+            }
+        }
+        Err(QueryError::permanent(format!("{} has no twin for it", hub.name)))
     }
 
     /// The timeouts of a silent hub would delay the other devices.

@@ -87,7 +87,7 @@ pub(super) fn leader_conditions(problems: MoveProblems, topology: &Topology) -> 
     });
     let evacuated = problems.evacuated_hubs.into_iter().take(OUTAGES_MAX).map(|(hub, no)| {
         let problem = format!("hub {hub}, which migration {no} has evacuated, does not respond");
-        let fix = "keep it closed until it answers; if it is gone for good, forget the evacuation and delete the hub";
+        let fix = "keep it closed until it answers; if it is gone for good, complete and forget the evacuation and delete the hub";
         warning(ConditionKind::EvacuatedHubDown, hub.as_str(), problem, fix)
     });
     let returned = BTreeMap::from_iter(

@@ -332,9 +332,14 @@ impl<V: View> StepContext<'_, V> {
         };
         if let Some(hub) = moves_to {
             member.is_retired = false;
+            // A device that has slept through an evacuation is found at its old hub, while its enrollment still names the
+            // other one. A settled member is never checked, so it would leave when it wakes.
+            let may_have_slept = before.is_switched()
+                && self.migration.spec.mode == Mode::Handover
+                && self.view.feature_level() >= levels::SLEEPERS;
             // A move that is based on the DPS record also settles the member.
-            member.is_settled =
-                update.event == MemberEvent::Arrived || follows && update.evidence.is_observer();
+            member.is_settled = (update.event == MemberEvent::Arrived && !may_have_slept)
+                || (follows && update.evidence.is_observer());
             after.origin = if hub == member.target { Origin::Migrated } else { member.source_origin };
             after.hub = Some(hub);
             if update.evidence.is_observer() {

@@ -66,35 +66,65 @@ impl HubHealth {
         hubs: (HubNo, HubNo),
         origin: MemberReading,
         guarded: RiskKinds,
-        next: impl FnOnce() -> Vec<DeviceId>,
+        next: impl Fn() -> Vec<DeviceId>,
     ) -> QueryResult<HubReadings> {
         let MemberReading { end, belongings, unread, .. } = origin;
         let mut readings = HubReadings { origin: end, belongings, unread, ..HubReadings::default() };
         if guarded.has(RiskKind::TwinOverwritten) {
             // A registry read for each healthy member would slow the move to that small quota.
             let rules = ReadRules { confirms_absence: false, needs_consent: true };
-            let destination = self.read_member(device, hubs.1, rules).await?;
+            let destination = match self.read_member(device, hubs.1, rules).await {
+                // Apps can keep a hub above its quota. An urgent rollback would wait for ever, and no consent would help.
+                Err(error) if matches!(error.cause, FailureCause::Throttled { .. }) => MemberReading {
+                    unread: Some(IDENTITY_UNREAD.because(&error.problem)),
+                    ..MemberReading::default()
+                },
+                result => result?,
+            };
             readings.destination = destination.end;
             readings.unread = readings.unread.or(destination.unread);
         }
-        let may_have_modules = end.identity.status().is_some() && !end.lacks_twins && !belongings.is_edge;
-        if guarded.has(RiskKind::Modules) && may_have_modules {
-            let snapshot = self.term.directory.newest();
-            let hub = snapshot.topology().hub(hubs.0).ok_or_else(QueryError::superseded)?;
-            let migration = migration_of(&snapshot, device).ok_or_else(QueryError::superseded)?;
-            let has_modules = match self.modules.has_modules(&self.term, hub, migration, device, next).await {
-                // A hub that has spent its daily messages refuses queries, and its devices must still be able to leave.
-                Err(error) if error.cause.is_closed_hub() || error.cause == FailureCause::InvalidResponse => {
-                    self.term.azure.has_modules_in_registry(hub, device).await
-                }
-                answer => answer,
-            };
-            match has_modules {
-                Ok(has_modules) => readings.belongings.has_modules = has_modules,
+        if !guarded.has(RiskKind::Modules) || belongings.is_edge {
+            return Ok(readings);
+        }
+        let snapshot = self.term.directory.newest();
+        let topology = snapshot.topology();
+        let migration = migration_of(&snapshot, device).ok_or_else(QueryError::superseded)?;
+        for (no, end) in [(hubs.0, end), (hubs.1, readings.destination)] {
+            // Berth restores no module after an outage, and DPS deletes those that have survived when the device returns.
+            let is_lost =
+                || snapshot.migrations().lost_sources(topology).iter().any(|source| source.hub.no == no);
+            if end.identity.status().is_none() || end.lacks_twins || (no != hubs.0 && !is_lost()) {
+                continue;
+            }
+            let hub = topology.hub(no).ok_or_else(QueryError::superseded)?;
+            match self.has_modules(hub, migration, device, &next).await {
+                Ok(has_modules) => readings.belongings.has_modules |= has_modules,
                 Err(error) => readings.unread = readings.unread.or(self.excuse(device, hub, error)?),
             }
         }
         Ok(readings)
+    }
+
+    async fn has_modules(
+        &self,
+        hub: &Hub,
+        migration: &Migration,
+        device: &DeviceId,
+        next: impl FnOnce() -> Vec<DeviceId>,
+    ) -> QueryResult<bool> {
+        // A hub refuses queries once it has spent its daily messages, and apps can use up its few queries a minute. Its
+        // devices must still be able to leave.
+        let spares_registry = |cause: &FailureCause| {
+            cause.is_closed_hub()
+                || matches!(cause, FailureCause::InvalidResponse | FailureCause::Throttled { .. })
+        };
+        match self.modules.has_modules(&self.term, hub, migration, device, next).await {
+            Err(error) if spares_registry(&error.cause) => {
+                self.term.azure.has_modules_in_registry(hub, device).await
+            }
+            answer => answer,
+        }
     }
 
     pub(crate) async fn read_member(
