@@ -3,6 +3,7 @@
 //! The fleet model, the simulation and [`outage`] share it. Each write has a name of its own, so none replaces another.
 
 pub mod apps;
+mod cache;
 mod departures;
 mod exemptions;
 pub mod hubs;
@@ -135,6 +136,11 @@ pub fn home(azure: &RunningEmulator, device: &str) -> Option<String> {
 }
 
 impl Tally {
+    /// Counts the acknowledged writes that were lost, with or without an exemption.
+    pub fn undelivered(&self) -> usize {
+        self.lost.len() + self.exempt.values().sum::<usize>()
+    }
+
     /// Describes the writes of many cases.
     pub fn summarize<'a>(cases: impl Iterator<Item = &'a Self>) -> String {
         let (mut sum, mut writing, mut losing) = (Self::default(), 0, 0);

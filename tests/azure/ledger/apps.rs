@@ -16,6 +16,7 @@ use tokio::net::TcpStream;
 use tokio::sync::OnceCell;
 use tonic::transport::Channel;
 
+use super::cache::Cache;
 use super::hubs::{Failure, Hubs};
 use crate::bed::{AzureBed, HUBS};
 use crate::{KEY, gateway};
@@ -32,6 +33,8 @@ pub enum Way {
     /// The agent also uses it.
     Resolver,
     Gateway,
+    /// The peer, which does not ask Berth.
+    Cache,
 }
 
 pub const WAYS: [Way; 3] = [Way::Follow, Way::Resolver, Way::Gateway];
@@ -114,6 +117,7 @@ pub struct Apps {
     accept_loss: bool,
     resolver: Resolver,
     hubs: Hubs,
+    cache: Cache,
     gateway: OnceCell<(Gateway, hub::Service, berth_amqp::Client)>,
 }
 
@@ -124,6 +128,7 @@ impl Apps {
             accept_loss,
             resolver,
             hubs: Hubs::new(&bed.azure, bed.hubs.clone()),
+            cache: Cache::default(),
             gateway: OnceCell::new(),
         }
     }
@@ -133,6 +138,7 @@ impl Apps {
             Way::Follow => write.follow(bed.node.channel(), &self.hubs, self.accept_loss).await,
             Way::Resolver => write.resolve(&self.resolver, &self.hubs, self.accept_loss).await,
             Way::Gateway => self.through_gateway(bed, &write).await,
+            Way::Cache => self.cache.send(bed, &self.hubs, &write).await,
         }
     }
 

@@ -1,5 +1,6 @@
 //! A hub with 2,000 devices fails at Azure's quotas, is evacuated as lost, and returns, while apps write.
 
+mod comparison;
 mod homecoming;
 
 use std::time::Duration;
@@ -8,10 +9,11 @@ use berth_client::v1::MigrationPhase;
 use berth_emulator::{Clock as _, Command};
 use berth_tests::emulator::Devices;
 use futures_util::future::join_all;
+use serde_json::json;
 
-use super::apps::{Apps, Payload, WAYS};
+use super::apps::{Apps, Payload, WAYS, Way};
 use super::{Departure, Event, Ledger, Moment, Tally, home};
-use crate::bed::helpers::{A, B};
+use crate::bed::helpers::{A, B, units};
 use crate::bed::{AzureBed, realistic_emulator};
 
 const DEVICES: u32 = 2_000;
@@ -27,6 +29,7 @@ const WRITES_PER_ROUND: usize = 24;
 struct Outage {
     bed: AzureBed,
     apps: Option<Apps>,
+    ways: &'static [Way],
     ledger: Ledger,
     sent: u64,
 }
@@ -83,9 +86,21 @@ impl Outage {
         Self {
             apps: accept_loss.map(|accept_loss| Apps::new(&bed, accept_loss)),
             bed,
+            ways: &WAYS,
             ledger: Ledger::default(),
             sent: 0,
         }
+    }
+
+    /// Each twin has a tag and a desired property `owner`.
+    async fn start_with_twins() -> Self {
+        let test = Self::start(Some(false), false).await;
+        test.bed.set_throttles(false).await;
+        for id in units(DEVICES) {
+            test.bed.write_twin(&id, A, json!({ "owner": id })).await;
+        }
+        test.bed.set_throttles(true).await;
+        test
     }
 
     /// The apps read no twin and call no DPS, so these calls are the leader's.
@@ -107,13 +122,15 @@ impl Outage {
     }
 
     async fn write_round(&mut self) {
-        let Self { bed, apps: Some(apps), ledger, sent } = &*self else { return };
+        let Self { bed, apps: Some(apps), ways, ledger, sent } = &*self else { return };
         let write = async |index: usize| {
             let range = if index % 4 == 3 { DEVICES.into() } else { FAVOURED };
             let id = format!("unit-{:06}", (sent + index as u64) * 7_919 % range);
             let payload = if index < MESSAGES_PER_ROUND { Payload::Message } else { Payload::Twin };
             let observe = || Moment::observe(&bed.azure, &bed.node.directory().newest(), &id);
-            ledger.record((&id, WAYS[index % 3], payload), observe, |write| apps.send(bed, write)).await;
+            ledger
+                .record((&id, ways[index % ways.len()], payload), observe, |write| apps.send(bed, write))
+                .await;
         };
         join_all((0..WRITES_PER_ROUND).map(write)).await;
         self.sent += WRITES_PER_ROUND as u64 + 1;

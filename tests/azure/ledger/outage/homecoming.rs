@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use berth_client::v1::MigrationPhase;
 use berth_emulator::Clock as _;
-use serde_json::json;
 
 use super::{DEVICES, OUTAGE, Outage};
 use crate::bed::helpers::{A, B, units};
@@ -15,12 +14,7 @@ const MINUTE: Duration = Duration::from_secs(60);
 impl Outage {
     /// Returns when the evacuation has run for the length of the outage.
     async fn with_twins_at_lost_hub() -> Self {
-        let mut test = Self::start(Some(false), false).await;
-        test.bed.set_throttles(false).await;
-        for id in units(DEVICES) {
-            test.bed.write_twin(&id, A, json!({ "owner": id })).await;
-        }
-        test.bed.set_throttles(true).await;
+        let mut test = Self::start_with_twins().await;
         test.bed.set_outage(A, true).await;
         test.bed.berth(&format!("hub offline {A}")).await;
         test.bed.berth(&format!("evacuate {A} --to {B} --source-lost --reason outage")).await;
