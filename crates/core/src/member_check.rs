@@ -48,7 +48,7 @@ pub use consent::{HOLD_PATIENCE, Hold};
 pub use reasons::{
     DEVICE_OFFLINE, ENROLLMENT_DISABLED, GROUP_ELSEWHERE, GROUP_WITHOUT_HOOK, HUB_NOT_OFFERED, Hindrance,
     IDENTITY_REFUSED, IDENTITY_UNREAD, KEEPS_HUB, NOT_ENROLLED, NOT_RETURNED, NUDGE_UNANSWERED, RETIRED,
-    REVOKED, TWIN_WAITS, WRITE_REFUSED,
+    REVOKED, TWIN_WAITS, WRITE_REFUSED, held_by_hook,
 };
 pub use state::{
     CachedEnrollment, EnrollmentPolicy, GroupLever, KnownHub, KnownHubs, LeaderKnowledge, MoveDirection,

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use berth_core::member_check::{GROUP_ELSEWHERE, Hindrance};
+use berth_core::member_check::{GROUP_ELSEWHERE, Hindrance, held_by_hook};
 use berth_core::{DeviceId, Epoch, MigrationNo};
 use berth_reconcile::{Doctor, Leader};
 use parking_lot::Mutex;
@@ -101,6 +101,18 @@ impl Moves {
     /// Returns the reason why a member has not settled, if the leader knows one.
     pub fn reason(&self, device: &DeviceId, epoch: Epoch) -> Option<Hindrance> {
         let of_nudge = self.disconnects.hook_wait(device).or_else(|| self.nudges.failure(device, epoch));
-        self.reasons.get(device, epoch, of_nudge)
+        self.hook_hold(device, epoch).or_else(|| self.reasons.get(device, epoch, of_nudge))
+    }
+
+    fn hook_hold(&self, device: &DeviceId, epoch: Epoch) -> Option<Hindrance> {
+        let term = &self.leader.term;
+        let losses = term.hook_holds.lock().losses(device, epoch, term.clock.now_ms());
+        if losses.is_empty() {
+            return None;
+        }
+        let snapshot = term.directory.newest();
+        let migration = snapshot.migrations().get(snapshot.device(device).ok()??.member?.migration)?;
+        let guarded = migration.guarded().filter(|_| !migration.head.phase.is_undone())?;
+        held_by_hook(migration.head.no, losses & guarded)
     }
 }

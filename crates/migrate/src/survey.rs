@@ -80,6 +80,8 @@ struct MoveSurvey<'a> {
     silent_hubs: Mutex<BTreeSet<HubNo>>,
     /// The facts that could not be read, each with its first cause.
     gaps: Mutex<BTreeMap<String, QueryError>>,
+    /// A query for modules has failed for now, as in a leader's first seconds.
+    lacks_modules: Mutex<bool>,
 }
 
 /// A sampled member.
@@ -166,6 +168,7 @@ impl<'a> MoveSurvey<'a> {
             started_at: leader.term.clock.monotonic(),
             deadline: leader.term.clock.instant() + time_limit,
             gaps: Mutex::default(),
+            lacks_modules: Mutex::default(),
         }
     }
 
@@ -364,6 +367,12 @@ impl<'a> MoveSurvey<'a> {
                 Some(risk) => risk.text = format!("{text}; {}", risk.text),
                 None => risks.push(Risk::new(RiskKind::QueuedMessages, text)),
             }
+        }
+        // Berth checks any other member later, but it cannot hold a group that was pointed on the strength of this plan.
+        let has_command = risks.iter().any(|risk| !risk.commands.is_empty());
+        if *self.lacks_modules.lock() && has_command && self.request.evacuated.is_empty() {
+            let text = "the hub has not answered a query in time, so Berth has not checked the group for modules; plan again in a few seconds";
+            risks.push(Risk { accept: RiskKind::NotChecked.into(), ..Risk::new(RiskKind::NotChecked, text) });
         }
         for (facts, cause) in self.gaps.lock().iter() {
             // The budget sets the size of a sample. Only an empty sample shows a fault.

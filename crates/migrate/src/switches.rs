@@ -110,7 +110,7 @@ async fn next_wave(snapshot: &Snapshot, migration: &Migration) -> Option<peer::S
     let topology = snapshot.topology();
     let head = &migration.head;
     let name = |no: HubNo| topology.hub(no).map(|hub| hub.name.to_string()).unwrap_or_default();
-    let mut request = peer::SurveyMove { switches_first: true, is_urgent: true, ..Default::default() };
+    let mut request = peer::SurveyMove { switches_first: true, ..Default::default() };
     let mut unseen = BTreeSet::new();
     for ((source, target), counts) in &migration.waves.get(usize::from(head.released))?.pairs {
         let devices = counts.active.total();

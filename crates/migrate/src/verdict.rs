@@ -21,6 +21,7 @@ const SAMPLE_SIZE: u64 = 1_000;
 /// A sample is reused for this multiple of the time that it took, so a large migration costs the leader little.
 const REUSE_FACTOR: u32 = 50;
 const GAUGE_INTERVAL: Duration = Duration::from_secs(5);
+const RECHECK_INTERVAL: Duration = Duration::from_secs(60);
 
 #[derive(Default)]
 pub struct Verdict {
@@ -60,6 +61,9 @@ impl Moves {
             blocker.text = format!("{}; {withheld}", blocker.text);
             blocker.commands.clear();
             blocker.accept = held.withholding.keys().copied().collect();
+            if blocker.accept.is_empty() && !held.is_unsampled {
+                blocker.accept = RiskKind::NotChecked.into();
+            }
         }
         Some(blocker)
     }
@@ -67,16 +71,23 @@ impl Moves {
     /// Keeps the gauge of blocked migrations current, and repeats the plans that a group's command needs. Never returns.
     pub async fn count_blocked(&self) {
         let term = &self.leader.term;
+        let mut recheck_at = Duration::ZERO;
         loop {
             term.clock.idle(GAUGE_INTERVAL).await;
+            let is_recheck_due = term.clock.monotonic() >= recheck_at;
             let snapshot = term.directory.newest();
             self.holds.forget_ended(&snapshot);
             let mut blocked = 0;
             for migration in snapshot.migrations().open() {
-                if self.holds.of(migration.head.no).is_unsampled
-                    && self.group_blocker(&snapshot, migration).await.is_some()
-                {
-                    self.resample(&snapshot, migration).await;
+                let held = self.holds.of(migration.head.no);
+                let is_outdated = held.is_unsampled || (is_recheck_due && !held.unchecked.is_empty());
+                if is_outdated && self.group_blocker(&snapshot, migration).await.is_some() {
+                    if held.is_unsampled {
+                        self.resample(&snapshot, migration).await;
+                    } else {
+                        self.recheck(&snapshot, migration, &held.unchecked).await;
+                    }
+                    recheck_at = term.clock.monotonic() + RECHECK_INTERVAL;
                 }
                 blocked += u64::from(self.verdict(&snapshot, migration).await.blocker.is_some());
             }
@@ -96,6 +107,10 @@ impl Moves {
             && let Some(reason) = self.reasons.get(device, mapping.epoch, None)
         {
             text += &format!("; `{device}`: {}", reason.summary);
+        }
+        if held.has_group_member {
+            text +=
+                "; a group that is pointed at the destination moves its members anyway when they register";
         }
         text += &format!("; remove the causes, or run `{}`", accept_command(no, accept));
         Some(Risk {

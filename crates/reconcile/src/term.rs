@@ -10,6 +10,7 @@ pub mod enrolled_ids;
 pub mod epoch_cache;
 pub mod group_index;
 pub(crate) mod held_writes;
+pub mod hook_holds;
 pub(crate) mod listing_schedule;
 pub mod repeats;
 mod rows;
@@ -33,6 +34,7 @@ use crate::term::enrolled_ids::EnrolledIds;
 use crate::term::epoch_cache::EpochCache;
 use crate::term::group_index::GroupIndex;
 use crate::term::held_writes::HeldWrites;
+use crate::term::hook_holds::HookHolds;
 use crate::term::listing_schedule::Schedule;
 use crate::term::repeats::Repeats;
 use crate::term::sweep_results::SweepResults;
@@ -54,6 +56,7 @@ pub struct Term {
     node: Arc<NodeContext>,
     /// The scopes whose DPS has called the allocation hook.
     hooked: Mutex<BTreeSet<ScopeNo>>,
+    pub hook_holds: Mutex<HookHolds>,
 }
 
 impl Deref for Term {
@@ -81,6 +84,7 @@ impl Term {
             enrolled: Mutex::default(),
             links: Mutex::default(),
             hooked: Mutex::default(),
+            hook_holds: Mutex::default(),
         }
     }
 

@@ -1,5 +1,6 @@
 //! A move loses only what its operator has accepted.
 
+use berth_azure::hub::DeviceStatus;
 use berth_client::v1;
 use berth_emulator::Command;
 use serde_json::json;
@@ -338,4 +339,91 @@ async fn command_stays_withheld_while_a_revocation_is_stored() {
 #[tokio::test]
 async fn next_leader_withholds_the_command_for_a_later_wave() {
     expect_no_command("--wave 1 --wave rest", true).await;
+}
+
+#[tokio::test]
+async fn command_appears_once_the_cause_in_a_later_wave_is_gone() {
+    let fleet = Fleet::with(&[Trait::Group, Trait::NoHook], Fact::Revoked).await;
+    fleet.bed.berth(&format!("migrate create m1 m0 --to {B} --automatic --wave 1 --wave rest")).await;
+    fleet.bed.await_status("--accept REVOKED").await;
+    fleet.bed.set_identities(&["m0".to_owned()], DeviceStatus::Enabled).await;
+    fleet.bed.await_status("--iot-hubs").await;
+    fleet.stop().await;
+}
+
+#[tokio::test]
+async fn dry_run_of_a_rollback_does_not_advise_to_resume_the_move() {
+    let fleet = after_handover(&[]).await;
+    fleet.add_old_twin(A).await;
+    let output = fleet.bed.berth("migrate rollback 1 --dry-run").await;
+    assert!(output.contains("add --accept TWIN_OVERWRITTEN") && !output.contains("resume"), "{output}");
+    fleet.stop().await;
+}
+
+#[tokio::test]
+async fn registry_shows_the_modules_of_a_hub_that_throttles_queries() {
+    let mut fleet = Fleet::with(&[], Fact::Module).await;
+    fleet.bed.run(fail("hub.query", 429, None, 9_999)).await;
+    fleet.move_unplanned(v1::MigrationMode::Handover).await;
+    fleet.wait_for_members(1, "MODULES").await;
+    fleet.register_until_at(1, B).await;
+    fleet.stop().await;
+}
+
+#[tokio::test]
+async fn refused_start_names_a_command_that_works() {
+    let fleet = Fleet::start(&[]).await;
+    fleet.bed.berth(&format!("migrate create m0 --to {B} --cut-over")).await;
+    fleet.bed.set_outage(DPS, true).await;
+    let start = v1::StartMigrationRequest { name: "migrations/1".to_owned(), ..Default::default() };
+    let refusal = fleet.bed.client.start_migration(start).await.unwrap_err().to_string();
+    fleet.bed.berth(printed_commands(&refusal).last().expect(&refusal)).await;
+    assert!(fleet.bed.are_at(&["m0".to_owned()], Some(B)));
+    fleet.stop().await;
+}
+
+#[tokio::test]
+async fn status_names_the_hooks_hold_of_an_instructed_member() {
+    let mut fleet = Fleet::start(&[Trait::Group]).await;
+    fleet.move_unplanned(v1::MigrationMode::Handover).await;
+    fleet.register_until_at(1, B).await;
+    fleet.pass(120).await;
+    fleet.arrange(Fact::Queue).await;
+    fleet.register(0).await;
+    assert_eq!(fleet.devices[0].hub, Some(A));
+    fleet.accept_as_advised("QUEUED_MESSAGES").await;
+    fleet.register_until_at(0, B).await;
+    fleet.stop().await;
+}
+
+#[tokio::test]
+async fn member_is_checked_soon_after_the_hook_has_held_it_for_its_queue() {
+    let mut fleet = Fleet::with(&[Trait::Group], Fact::Queue).await;
+    fleet.move_unplanned(v1::MigrationMode::Handover).await;
+    fleet.register_until_at(1, B).await;
+    fleet.bed.pass_minutes(600, 600).await;
+    fleet.register(0).await;
+    assert_eq!(fleet.devices[0].hub, Some(A));
+    fleet.bed.run(Command::Queue { hub: A.to_owned(), device: "m0".to_owned(), messages: 0 }).await;
+    fleet.bed.soon(1, async || !fleet.bed.berth("migrate members 1").await.contains("queued messages")).await;
+    fleet.stop().await;
+}
+
+#[tokio::test]
+async fn urgent_rollback_does_not_wait_for_a_hub_that_throttles_twin_reads() {
+    let fleet = after_handover(&[]).await;
+    let fault = json!({ "operation": "hub.twin.get", "host": A, "status": 429, "count": 9_999 });
+    fleet.bed.run(Command::FailNext { fault: serde_json::from_value(fault).unwrap() }).await;
+    fleet.bed.try_berth_in_time("migrate rollback 1 --now").await;
+    fleet.bed.within(5, async || fleet.bed.enrolled_hub("m0").await == A).await;
+    fleet.stop().await;
+}
+
+#[tokio::test]
+async fn plan_that_has_missed_the_modules_prints_no_command() {
+    let fleet = Fleet::with(&[Trait::Group, Trait::NoHook], Fact::Module).await;
+    fleet.bed.run(fail("hub.query", 429, None, 9_999)).await;
+    let (_, plan) = fleet.bed.try_berth_in_time(&format!("migrate plan --from {A} --to {B}")).await;
+    assert!(!plan.contains("--iot-hubs") && plan.contains("--accept NOT_CHECKED"), "{plan}");
+    fleet.stop().await;
 }

@@ -76,8 +76,8 @@ fn reversal(
     if change.object() == Kind::Route {
         migration.turned_routes.iter().find(|route| route.key == *name && route.stamp == field.after)?;
         return Some(format!(
-            "The file returns route `{name}` to stamp `{}`, from which migration {no} moved it, but no device returns; set \
-             the route's stamp to `{}` in the file, or first run `berth route update --stamp {} {}`",
+            "The file returns route `{name}` to stamp `{}`, from which migration {no} moved it; set the route's stamp to \
+             `{}` in the file, or if its devices have returned, first run `berth route update --stamp {} {}`",
             field.after,
             field.before,
             shell::operand(&field.after),

@@ -65,18 +65,26 @@ pub(super) async fn run(client: &Client, args: RollBackArgs, screen: &mut Screen
     }
     let review = Review::of_rollback(&planned);
     review::report(&review, screen);
-    let losses = review.losses();
-    if !step.write.dry_run && prompt::should_ask(args.yes, screen) {
+    let mut losses = review.losses();
+    let is_dry_run = step.write.dry_run;
+    if !is_dry_run && prompt::should_ask(args.yes, screen) {
         consent::ask(&format!("Roll back migration {} now", number(name)), losses, "rollback", screen)
             .await?;
-        input.accept.extend(losses.names());
-    } else if !losses.is_empty() {
+        input.accept.extend(std::mem::take(&mut losses).names());
+    }
+    // Until the rollback has started, `resume` would accept these losses for the move itself, and end its pause.
+    let remedy = if is_dry_run {
+        format!("add --accept {losses}")
+    } else {
+        format!("run `berth migrate resume {} --accept {losses}`", number(name))
+    };
+    let code = actions::run(client, args.step, Action::RollBack(input), screen).await?;
+    if !losses.is_empty() {
         screen.print_diagnostic(&format!(
-            "warning: the rollback holds the members that would lose data; remove the causes, or run `berth migrate resume {} --accept {losses}`",
-            number(name)
+            "warning: the rollback holds the members that would lose data; remove the causes, or {remedy}"
         ));
     }
-    actions::run(client, args.step, Action::RollBack(input), screen).await
+    Ok(code)
 }
 
 /// Uses stderr, because scripts read the result from the first line of stdout.

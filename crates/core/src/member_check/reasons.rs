@@ -133,12 +133,20 @@ pub(super) fn loss(kind: RiskKind) -> Hindrance {
     let summary = match kind {
         RiskKind::TwinNotCarried => "the move would not carry its twin",
         RiskKind::TwinOverwritten => "the move would overwrite the identity and twin at its destination",
-        RiskKind::IotEdge => "it runs IoT Edge, and the move would lose its modules and deployments",
+        RiskKind::IotEdge => {
+            "it runs IoT Edge, and the move would lose its modules and deployments, also at a lost hub to which it returns"
+        }
         RiskKind::IotEdgeChild => "the move would lose its IoT Edge parent",
         RiskKind::QueuedMessages => "it is disconnected, and the move would lose its queued messages",
-        _ => "the move would lose its modules",
+        _ => "the move would lose its modules, at its hub or at a lost hub to which it returns",
     };
     Hindrance::new(kind.name(), summary)
+}
+
+/// Explains why the allocation hook has kept a member at its hub. Returns `None` without a loss.
+pub fn held_by_hook(no: MigrationNo, losses: RiskKinds) -> Option<Hindrance> {
+    let reason = loss(losses.iter().next()?).because("the allocation hook has kept it at its hub");
+    Some(until_accepted(reason, no, losses))
 }
 
 /// Adds Azure's answer to the reason of a hub that counts as down.

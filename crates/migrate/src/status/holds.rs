@@ -20,6 +20,8 @@ use crate::members::PendingMember;
 /// Further members are held too, but the status does not count them.
 const HOLDS_MAX: usize = 100_000;
 const SAMPLED_MAX: usize = 1_000;
+/// One lasting finding withholds a command, so reading more members again would not show it sooner.
+const UNCHECKED_MAX: usize = 10;
 /// The holds of a migration are counted at most this often.
 const SUMMARY_TTL: Duration = Duration::from_millis(500);
 /// The number of holds that are counted on each call.
@@ -57,6 +59,10 @@ pub struct HeldMembers {
     pub lasting: u64,
     /// The risks, also of members that are not checked yet, that keep Berth from printing a group's command.
     pub withholding: BTreeMap<RiskKind, Affected>,
+    /// One of `by_kind` enrolls through a group.
+    pub has_group_member: bool,
+    /// Some of the members that withhold it only because of a plan's finding.
+    pub unchecked: Vec<DeviceId>,
     /// This leader has yet to repeat the migration's plan.
     pub is_unsampled: bool,
 }
@@ -164,6 +170,7 @@ impl State {
             let is_lasting = age >= Duration::from_millis(DPS_LAG_MS);
             held.lasting += u64::from(is_lasting && (!kinds.is_empty() || hold.kinds.has(RiskKind::Revoked)));
             add(&mut held.by_kind, kinds - RiskKind::Revoked.into(), device);
+            held.has_group_member |= hold.is_in_group && !(kinds & RiskKinds::LOSSES).is_empty();
             let escaping = if hold.is_in_group { RiskKinds::WITHHOLDING } else { RiskKinds::LOSSES };
             add(&mut held.withholding, kinds & escaping, device);
         }
@@ -175,6 +182,9 @@ impl State {
             let arrival_hub = if migration.head.phase.is_undone() { member.source } else { member.target };
             if member.migration == no && arrival_hub == *destination {
                 add(&mut held.withholding, *kinds & guarded, device);
+                if !(*kinds & guarded).is_empty() && held.unchecked.len() < UNCHECKED_MAX {
+                    held.unchecked.push(device.clone());
+                }
             }
         }
         held

@@ -112,6 +112,12 @@ impl MoveSurvey<'_> {
                 sentences.push(format!("those are {bound}{}", shares.join(", ")));
             }
         }
+        if !risk.commands.is_empty() && self.request.evacuated.is_empty() {
+            sentences.push(
+                "first pause the messages to its sleeping devices, because Berth cannot hold a pointed group"
+                    .to_owned(),
+            );
+        }
         sentences.extend(cautions);
         // An evacuation must not wait, because its devices have lost their hub.
         if let Some(withheld) = withheld.filter(|_| self.request.evacuated.is_empty()) {

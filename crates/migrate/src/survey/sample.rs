@@ -3,9 +3,9 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use berth_core::MigrationNo;
 use berth_core::migration::{Migration, device_digest};
 use berth_core::plan::{EnrollmentSample, SampleDevice};
+use berth_core::{DeviceId, MigrationNo};
 use berth_proto::{internal as peer, v1};
 use berth_store::machine::{RowDamage, Snapshot};
 use tokio::time::Instant;
@@ -35,14 +35,16 @@ pub fn sample_members(
             break;
         }
     }
-    let name = |no| snapshot.topology().hub(no).map(|hub| hub.name.to_string());
-    let members = sample.samples().filter_map(|SampleDevice { device, .. }| {
-        let member = snapshot.device(device).ok()??.member?;
-        let (from, to) =
-            if is_rollback { (member.target, member.source) } else { (member.source, member.target) };
-        Some(peer::SampledMember { device_id: device.to_string(), from: name(from)?, to: name(to)? })
-    });
+    let members = sample.samples().filter_map(|sampled| describe(snapshot, &sampled.device, is_rollback));
     Ok(members.collect())
+}
+
+fn describe(snapshot: &Snapshot, device: &DeviceId, is_rollback: bool) -> Option<peer::SampledMember> {
+    let name = |no| snapshot.topology().hub(no).map(|hub| hub.name.to_string());
+    let member = snapshot.device(device).ok()??.member?;
+    let (from, to) =
+        if is_rollback { (member.target, member.source) } else { (member.source, member.target) };
+    Some(peer::SampledMember { device_id: device.to_string(), from: name(from)?, to: name(to)? })
 }
 
 impl Moves {
@@ -53,6 +55,21 @@ impl Moves {
         let snapshot = snapshot.clone();
         let scan = berth_edge::scan_pool::run(move || sample_members(&snapshot, no, is_rollback));
         let Ok(Ok(sample)) = scan.await else { return };
+        self.survey_sample(no, sample).await;
+        self.holds.set_resampled(no);
+    }
+
+    /// Reads members again in which a plan has found a risk.
+    ///
+    /// The worker checks only released waves, and those wait for the group's command. A queue that has since been
+    /// emptied in a later wave would withhold that command for ever.
+    pub(crate) async fn recheck(&self, snapshot: &Snapshot, migration: &Migration, devices: &[DeviceId]) {
+        let is_rollback = migration.head.phase.is_undone();
+        let sample = devices.iter().filter_map(|device| describe(snapshot, device, is_rollback));
+        self.survey_sample(migration.head.no, sample.collect()).await;
+    }
+
+    async fn survey_sample(&self, no: MigrationNo, sample: Vec<peer::SampledMember>) {
         let hubs = BTreeSet::from_iter(sample.iter().map(|member| (member.from.clone(), member.to.clone())));
         let request = peer::SurveyMove {
             pairs: hubs.into_iter().map(|(from, to)| v1::PlannedPair { from, to, devices: 1 }).collect(),
@@ -62,6 +79,5 @@ impl Moves {
             ..Default::default()
         };
         survey_move(self, request).await;
-        self.holds.set_resampled(no);
     }
 }

@@ -177,6 +177,11 @@ impl MoveSurvey<'_> {
                 Some(cached)
             }
             Err(error) => {
+                if matches!(kind, PlanQuery::Modules | PlanQuery::SampledModules)
+                    && error.cause.is_temporary()
+                {
+                    *self.lacks_modules.lock() = true;
+                }
                 self.note_gap(facts, &error);
                 None
             }

@@ -7,6 +7,7 @@
 //! - Its destination has shown a new connection, and DPS has had the time to catch up.
 //! - Its turn comes. Hub queries lag, and do not show an operator's change in DPS.
 //! - It has answered its nudge.
+//! - The allocation hook has held it for its queue, and it has had the time to receive its messages.
 //! - The operator accepts a risk for which it is held.
 //! - All marks are dropped: for a new leader, direction or nudge, or after a change of a hub or a group.
 //!
@@ -14,8 +15,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use berth_core::HubNo;
 use berth_core::risk::RiskKinds;
+use berth_core::{DeviceId, HubNo};
 
 use crate::member::signs::HubRow;
 use crate::members::PendingMember;
@@ -26,6 +27,8 @@ pub(super) struct Marks {
     chunks: BTreeMap<u32, Vec<Mark>>,
     /// The destinations that cannot be queried now.
     pub(super) unqueried_hubs: BTreeSet<HubNo>,
+    /// The members whose queues have probably emptied since their last checks.
+    pub(super) drained: BTreeSet<DeviceId>,
     /// The time of the current round, in seconds since the marks were created.
     pub(super) now_s: u32,
 }
@@ -74,7 +77,10 @@ impl Marks {
     pub(super) fn is_due(&self, member: &PendingMember) -> bool {
         let mark = self.get(member);
         let needs_poll = self.is_unqueried(member) && (mark.is_watched || !self.rests(member));
-        mark.is_woken || mark.waits_in != Some(version(member)) || needs_poll
+        mark.is_woken
+            || mark.waits_in != Some(version(member))
+            || needs_poll
+            || self.drained.contains(&member.device)
     }
 
     pub(super) fn is_unqueried(&self, member: &PendingMember) -> bool {
@@ -99,6 +105,7 @@ impl Marks {
 
     /// Records the end of a check. `member` has the state that the check should have left.
     pub(super) fn set_checked(&mut self, member: &PendingMember, waits: bool) {
+        self.drained.remove(&member.device);
         self.update(member, |mark| {
             mark.waits_in = if waits { Some(version(member)) } else { None };
             mark.is_woken = false;

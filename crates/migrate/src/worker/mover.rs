@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use berth_core::DeviceId;
 use berth_core::MigrationAction;
 use berth_core::member_check::{GROUP_WITHOUT_HOOK, KnownHubs};
 use berth_core::risk::RiskKinds;
@@ -135,6 +136,17 @@ impl Mover {
         self.marks.unqueried_hubs = self.watch.unqueried_hubs(&self.hubs, self.context.now_ms());
         for hub in self.watch.failures.keys() {
             moves.quota_waits.record(self.migration.no, Quota::RefusedQueries(*hub));
+        }
+        let is_own = |device: &DeviceId| {
+            let mapping = term.mapping(device).ok().flatten().filter(|mapping| mapping.scope == Some(*scope));
+            mapping
+                .and_then(|mapping| mapping.member)
+                .is_some_and(|member| member.migration == self.migration.no)
+        };
+        let drained = term.hook_holds.lock().take_drained(term.clock.now_ms(), is_own);
+        if !drained.is_empty() {
+            self.marks.drained.extend(drained);
+            self.passes.values_mut().for_each(MemberPass::hurry);
         }
         if has_hub_changed || has_group_changed || has_hook_changed {
             self.changed_s = self.marks.now_s;

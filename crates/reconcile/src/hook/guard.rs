@@ -56,7 +56,8 @@ impl Allocator {
         {
             return None;
         }
-        let health = &self.reconciler.leader()?.health;
+        let leader = self.reconciler.leader()?;
+        let health = &leader.health;
         let mut hop = Hop {
             record,
             switches_first: mapping.hub == Some(destination),
@@ -85,7 +86,16 @@ impl Allocator {
             guarded,
         };
         let is_held = match tokio::time::timeout(READ_TIMEOUT, visit.awaited(&mut hop)).await {
-            Ok(Ok(awaited)) => !awaited.is_empty(),
+            Ok(Ok(awaited)) => {
+                let now_ms = leader.term.clock.now_ms();
+                let mut holds = leader.term.hook_holds.lock();
+                if visit.is_checked {
+                    holds.set_instructed(device, mapping.epoch, awaited, now_ms);
+                } else {
+                    holds.set_waiting(device, awaited, now_ms);
+                }
+                !awaited.is_empty()
+            }
             Ok(Err(error)) if error.cause.is_closed_hub() => true,
             // The budgets are often spent during a move. The member stays until its own check has read it.
             _ if guarded.is_some() => visit.waits_if_unread() && hop.can_lose(),

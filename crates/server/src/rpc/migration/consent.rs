@@ -1,7 +1,7 @@
 //! Adds an operator's consent to the creation and the steps of a migration.
 
 use berth_core::migration::{MigrationSpec, Nudge, Phase};
-use berth_core::risk::RiskKinds;
+use berth_core::risk::{Risk, RiskKinds};
 use berth_core::{Command, MigrationAction, MigrationNo, levels};
 use berth_proto::error::ApiError;
 use berth_proto::v1::ErrorReason;
@@ -49,7 +49,13 @@ impl Api {
             _ => false,
         };
         if releases_wave && let Some(obstacle) = self.migrator.switch_obstacle(no, kinds).await {
-            let message = format!("{}; to switch it anyway, add --accept {}", obstacle.text, obstacle.accept);
+            // `migrate run` has created the migration by now, so the same command with a flag would be refused.
+            let step = if head.phase == Phase::Staged { "start" } else { "release" };
+            let Risk { text, accept, .. } = obstacle;
+            let message = format!(
+                "{text}; to switch it anyway, run `berth migrate {step} {no} --accept {}`",
+                kinds | accept
+            );
             let error =
                 ApiError::with_reason(Code::FailedPrecondition, ErrorReason::RiskNotAccepted, message);
             self.unless_repeat(write, Err(error))?;
