@@ -146,7 +146,9 @@ impl Fleet {
             }
             for drift in drifts.iter().filter(|drift| drift.device_id == device.id && drift.second_identity) {
                 let hub = drift.theirs.as_ref().unwrap().hub.as_str();
-                if device.hub == Some(hub) || self.count_identities(device.id) < 2 {
+                let is_in_use = device.hub == Some(hub)
+                    && !self.is_exempt(Invariant::SecondIdentitiesAreSpare, device).await;
+                if is_in_use || self.count_identities(device.id) < 2 {
                     self.violate(
                         Invariant::SecondIdentitiesAreSpare,
                         format!("{} needs its identity at {hub}", device.id),

@@ -68,6 +68,8 @@ enum Exemption {
     OnlyOldRecord,
     /// An import only guesses the scope, and the device's record there was deleted.
     GuessedScope,
+    /// The device has no DPS, and its hub does not show its connection yet. No reading shows that it has moved there.
+    UnshownMove,
 }
 
 fn exemptions(invariant: Invariant) -> &'static [Exemption] {
@@ -83,7 +85,8 @@ fn exemptions(invariant: Invariant) -> &'static [Exemption] {
         Invariant::FinalAnswersArePrompt => {
             &[E::Troubled, E::Awaited, E::JustAssigned, E::AtOfflineHub, E::Disputed]
         }
-        Invariant::ResolutionsWork => &[E::OnlyOldRecord],
+        Invariant::ResolutionsWork => &[E::OnlyOldRecord, E::UnshownMove],
+        Invariant::SecondIdentitiesAreSpare => &[E::UnshownMove],
         Invariant::RetiredDevicesHaveNoHub => &[E::Astray, E::Expected, E::Unmapped],
         Invariant::OldRecordsTakeNothing => &[E::Astray, E::GuessedScope],
         Invariant::RevocationsShow => &[E::Ambiguous, E::AwaitsAdoption],
@@ -94,7 +97,6 @@ fn exemptions(invariant: Invariant) -> &'static [Exemption] {
         Invariant::ReportsRetireNothing
         | Invariant::MovesKeepRevocations
         | Invariant::MarkersAreReleased
-        | Invariant::SecondIdentitiesAreSpare
         | Invariant::CopiesMoveNothing
         | Invariant::ResetsAreAccepted
         | Invariant::WritesArrive
@@ -153,6 +155,7 @@ impl Fleet {
                     && self.assignment(device).is_some_and(|record| record.status == "failed")
             }
             Exemption::GuessedScope => device.was_imported && device.has_lost_record,
+            Exemption::UnshownMove => self.has_unshown_move(device),
             Exemption::JustAssigned => mapping.is_some_and(|mapping| {
                 let age_ms = (self.bed.clock.now().micros() / 1_000).saturating_sub(mapping.evidence.at.0);
                 mapping.evidence.source == berth_core::EvidenceSource::Operator

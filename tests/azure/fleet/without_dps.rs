@@ -2,7 +2,7 @@
 
 use berth_azure::IfMatch;
 use berth_azure::hub::Identity;
-use berth_emulator::Command;
+use berth_emulator::{Command, DeviceAtHub};
 
 use super::case::Step;
 use super::checks::Invariant;
@@ -64,6 +64,12 @@ impl Fleet {
         }
         self.connect_all().await;
         Some(())
+    }
+
+    /// Returns true if the device has changed its host name, and its new hub has yet to show the connection.
+    pub fn has_unshown_move(&self, device: Device) -> bool {
+        let is_unshown = |at: &DeviceAtHub| at.is_connected && !at.shows_connected;
+        device.id == PUMP && self.pump_hubs.len() > 1 && self.bed.azure.device(PUMP).iter().any(is_unshown)
     }
 
     /// Checks that Berth has not observed the device at a hub that only has a copy.

@@ -477,7 +477,7 @@ impl Fleet {
         self.note_revocations().await;
         self.excuse_copies(line);
         let mut forgotten = Vec::new();
-        if let Some(name) = line.strip_prefix("migrate forget ") {
+        if let Some(name) = line.strip_prefix("migrate forget ").and_then(|rest| rest.split(' ').next()) {
             forgotten =
                 self.stragglers_of(&v1::Migration { name: name.to_owned(), ..Default::default() }).await;
         }

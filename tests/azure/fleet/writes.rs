@@ -45,7 +45,8 @@ impl Fleet {
         let has_left =
             is_pump && self.stored(device).await.is_some_and(|mapping| device.hub != Some(&mapping.hub));
         let stray = match device.is_astray || has_left {
-            true if self.is_listed(device).await => Stray::Listed,
+            // Two identities are listed even if nothing shows which one is in use.
+            true if self.is_listed(device).await && !self.has_unshown_move(device) => Stray::Listed,
             true => Stray::Unlisted,
             false => Stray::No,
         };
