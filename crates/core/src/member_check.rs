@@ -369,6 +369,9 @@ impl MemberCheck {
             }
             // Only a poll repairs the mapping, or explains a failure.
             (Verdict::Write(_), _) => self.send(CheckRequest::Poll),
+            _ if self.is_found_at_target() && *registration == ObservedRegistration::Unassigned => {
+                self.send(CheckRequest::Poll)
+            }
             _ if matches!(registration, ObservedRegistration::Failed { .. }) => self.send(CheckRequest::Poll),
             // Lookups name the source again, but DPS does not show the device there. It may still be at the target, so
             // the restored enrollment alone must not end its rollback.
@@ -435,7 +438,8 @@ impl MemberCheck {
         }
         // The device may have moved between the read and the write, so a rollback needs a poll. A device whose record
         // names a lost hub cannot arrive until the next check deletes that record.
-        self.stays_due |= self.member.is_back_at_source() || self.may_need_deletion();
+        self.stays_due |=
+            self.member.is_back_at_source() || self.may_need_deletion() || self.is_found_at_target();
         self.emit(CheckAction::Watch);
     }
 
@@ -524,6 +528,11 @@ impl MemberCheck {
         self.member.is_at_target() && !self.member.direction.is_rollback()
     }
 
+    /// True if the lookups of a handover have followed the device, and the member has not settled.
+    fn is_found_at_target(&self) -> bool {
+        self.is_forward_at_target() && self.member.is_instructed && !self.member.is_unreachable
+    }
+
     /// True if this check has read a disabled enrollment. That is never cached, because an operator may enable it.
     fn is_disabled(&self) -> bool {
         self.guard.hop.enrollment.is_disabled
@@ -585,14 +594,18 @@ impl MemberCheck {
         if !self.guard.allows_nudge() || self.member.hub_to_leave().is_none() {
             return;
         }
-        let is_directed = match self.enrollment {
+        self.emit(CheckAction::Nudge { is_charged, is_directed: self.is_directed() });
+    }
+
+    /// True if DPS is known to send the device to its destination.
+    fn is_directed(&self) -> bool {
+        match self.enrollment {
             Some(CachedEnrollment::UpToDate) => true,
             // Until DPS calls Berth's hook, the webhook may be another one, which could assign the same hub again.
             Some(CachedEnrollment::Webhook) => self.has_hook,
             Some(CachedEnrollment::Group) => self.group == Some(GroupLever::Directed),
             Some(CachedEnrollment::NoLever(_)) | None => false,
-        };
-        self.emit(CheckAction::Nudge { is_charged, is_directed });
+        }
     }
 
     fn cache(&mut self, enrollment: CachedEnrollment) {

@@ -263,6 +263,8 @@ async fn handover_home_redirects_a_sleeper_that_has_never_left() {
     bed.reopen_first_hub().await;
     bed.berth(&format!("migrate create {SECOND} --to {A} --automatic")).await;
     bed.hint(SECOND).await;
+    bed.within(10, async || bed.berth("migrate status 2").await.contains("COMPLETED")).await;
+    assert_eq!(bed.enrolled_hub(SECOND).await, A);
     assert_home_with(&bed, SECOND, old_values()).await;
     bed.stop().await;
 }
@@ -274,7 +276,7 @@ async fn way_home_holds_a_device_whose_modules_have_survived() {
     bed.lose_first_hub("").await;
     bed.arrive(&units(2)).await;
     bed.reopen_first_hub().await;
-    bed.berth("migrate rollback 1").await;
+    assert!(bed.berth("migrate rollback 1").await.contains("--accept MODULES"));
     assert_home_with(&bed, SECOND, old_values()).await;
     bed.await_status("--accept MODULES").await;
     assert_eq!(bed.enrolled_hub(FIRST).await, B);

@@ -26,6 +26,12 @@ impl MemberCheck {
             // DPS refuses to register a device whose enrollment is disabled, so a nudge would only cost its connection.
             PollResult::NoHub(NoHubReason::Disabled) => return self.block(ENROLLMENT_DISABLED),
             _ if self.is_disabled() => return self.block(ENROLLMENT_DISABLED),
+            // The device has slept through an evacuation, so it has no record, and need never register again.
+            PollResult::NoHub(NoHubReason::Unassigned | NoHubReason::Unknown)
+                if self.is_found_at_target() && self.is_directed() =>
+            {
+                return self.settle();
+            }
             PollResult::NoHub(NoHubReason::Unknown) => {
                 // DPS does not know the device, but it may still register through a group, so it gets a nudge. Without
                 // a known enrollment, that nudge is never a disconnect, which could lock the device out.
@@ -142,6 +148,9 @@ impl MemberCheck {
         let is_unread = identity == ObservedIdentity::Unknown && self.guard.hop.destination.health.is_down();
         if identity != ObservedIdentity::Missing && !is_unread {
             return self.accept_enrollment();
+        }
+        if self.is_disabled() {
+            return self.block(ENROLLMENT_DISABLED);
         }
         self.await_return(reasons::NOT_AT_SOURCE);
     }
