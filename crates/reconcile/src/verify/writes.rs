@@ -30,7 +30,8 @@ use crate::term::held_writes::WriteCheck;
 const DPS_WAIT_MAX: Duration = Duration::from_secs(1);
 const ARRIVAL_POLL_MIN: Duration = Duration::from_millis(250);
 const LEAVING_TTL: Duration = Duration::from_secs(1);
-const NO_COPY_TTL: Duration = Duration::from_secs(30);
+/// A copy that is created within this time after a check can take a write.
+const NO_COPY_TTL: Duration = Duration::from_secs(2);
 /// A message to a device without recent activity waits only for this part of the usual time.
 const IDLE_IMPATIENCE: u32 = 6;
 const RETRY_AFTER_MAX: Duration = Duration::from_secs(60);

@@ -48,8 +48,8 @@ impl Api {
         let open = self.migrator.open_revocation(before, devices).await.map_err(|_| overloaded_error())?;
         let Some((device, hub, no)) = open else { return Ok(()) };
         let message = format!(
-            "`{device}` is revoked, and Berth needs its mapping to disable its identity at {hub}; remove it after that hub \
-             has answered; if the hub is gone for good, first end migration {no} and run `berth migrate forget {no}`"
+            "`{device}` is revoked, and Berth needs its mapping to disable its identity at {hub}; repeat this a few seconds \
+             after that hub has answered; if the hub is gone for good, first end migration {no} and run `berth migrate forget {no}`"
         );
         Err(ApiError::with_reason(Code::FailedPrecondition, ErrorReason::RiskNotAccepted, message))
     }
