@@ -97,6 +97,8 @@ struct Member<'s> {
     lacks_keys: bool,
     /// The reason why DPS was not read.
     dps_error: Option<QueryError>,
+    /// A read at one of its hubs has failed.
+    has_gap: bool,
     /// Its queued cloud-to-device messages, if the origin reported them.
     messages: Option<u64>,
 }
@@ -202,12 +204,22 @@ impl<'a> MoveSurvey<'a> {
             );
         }
         let mut members = Vec::from_iter(members.into_iter().flatten());
+        let lacks_modules = *self.lacks_modules.lock();
+        if lacks_modules && request.evacuated.is_empty() {
+            self.holds.set_unsampled(MigrationNo(request.migration));
+        }
         for member in &mut members {
             member.hop.belongings.has_modules = with_modules.contains(member.device.as_str());
             self.add_hub_facts(&mut member.hop, Some(member.origin), member.destination);
             let revoked =
                 if member.may_escape_revocation() { RiskKind::Revoked.into() } else { RiskKinds::NONE };
-            self.holds.set_sampled(&member.device, member.destination.no, member.losses() | revoked);
+            let is_complete = !member.has_gap && !lacks_modules && member.dps_error.is_none();
+            self.holds.set_sampled(
+                &member.device,
+                member.destination.no,
+                member.losses() | revoked,
+                is_complete,
+            );
         }
         if request.is_origin_lost {
             self.gaps.lock().retain(|facts, _| origins.iter().all(|hub| *facts != twins::devices_at(hub)));
@@ -260,6 +272,7 @@ impl<'a> MoveSurvey<'a> {
             group_to_point: None,
             lacks_keys: false,
             dps_error: None,
+            has_gap: false,
             messages: None,
         })
     }
@@ -297,6 +310,7 @@ impl<'a> MoveSurvey<'a> {
             }
             Err(error) => {
                 member.hop.destination.lacks_twins = twins::is_not_in_tier(&error);
+                member.has_gap |= error.cause.is_temporary();
                 self.note_gap(twins::overwritten_at(member.destination), &error);
             }
         }

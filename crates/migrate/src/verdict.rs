@@ -7,7 +7,7 @@ use std::time::Duration;
 use berth_core::member_check::{Hindrance, MoveState};
 use berth_core::migration::{Migration, Mode, Phase, accept_command};
 use berth_core::risk::{Risk, RiskKind, RiskKinds};
-use berth_core::{DeviceId, MigrationNo};
+use berth_core::{Backoff, DeviceId, MigrationNo};
 use berth_reconcile::missing_dps_reason;
 use berth_store::machine::Snapshot;
 use parking_lot::Mutex;
@@ -21,7 +21,8 @@ const SAMPLE_SIZE: u64 = 1_000;
 /// A sample is reused for this multiple of the time that it took, so a large migration costs the leader little.
 const REUSE_FACTOR: u32 = 50;
 const GAUGE_INTERVAL: Duration = Duration::from_secs(5);
-const RECHECK_INTERVAL: Duration = Duration::from_secs(60);
+/// DPS bills each repeat of a plan.
+const REPEAT_DELAYS: Backoff = Backoff::new(GAUGE_INTERVAL, Duration::from_mins(2));
 
 #[derive(Default)]
 pub struct Verdict {
@@ -61,7 +62,7 @@ impl Moves {
             blocker.text = format!("{}; {withheld}", blocker.text);
             blocker.commands.clear();
             blocker.accept = held.withholding.keys().copied().collect();
-            if blocker.accept.is_empty() && !held.is_unsampled {
+            if blocker.accept.is_empty() {
                 blocker.accept = RiskKind::NotChecked.into();
             }
         }
@@ -71,23 +72,27 @@ impl Moves {
     /// Keeps the gauge of blocked migrations current, and repeats the plans that a group's command needs. Never returns.
     pub async fn count_blocked(&self) {
         let term = &self.leader.term;
-        let mut recheck_at = Duration::ZERO;
+        let mut repeats = BTreeMap::new();
         loop {
             term.clock.idle(GAUGE_INTERVAL).await;
-            let is_recheck_due = term.clock.monotonic() >= recheck_at;
             let snapshot = term.directory.newest();
             self.holds.forget_ended(&snapshot);
+            repeats.retain(|no, _| snapshot.migrations().open().any(|migration| migration.head.no == *no));
             let mut blocked = 0;
             for migration in snapshot.migrations().open() {
                 let held = self.holds.of(migration.head.no);
-                let is_outdated = held.is_unsampled || (is_recheck_due && !held.unchecked.is_empty());
-                if is_outdated && self.group_blocker(&snapshot, migration).await.is_some() {
+                let (due, delays) =
+                    repeats.entry(migration.head.no).or_insert((Duration::ZERO, REPEAT_DELAYS));
+                if (held.is_unsampled || !held.unchecked.is_empty())
+                    && term.clock.monotonic() >= *due
+                    && self.group_blocker(&snapshot, migration).await.is_some()
+                {
                     if held.is_unsampled {
                         self.resample(&snapshot, migration).await;
                     } else {
                         self.recheck(&snapshot, migration, &held.unchecked).await;
                     }
-                    recheck_at = term.clock.monotonic() + RECHECK_INTERVAL;
+                    *due = term.clock.monotonic() + delays.next_delay();
                 }
                 blocked += u64::from(self.verdict(&snapshot, migration).await.blocker.is_some());
             }

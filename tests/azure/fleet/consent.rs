@@ -425,5 +425,28 @@ async fn plan_that_has_missed_the_modules_prints_no_command() {
     fleet.bed.run(fail("hub.query", 429, None, 9_999)).await;
     let (_, plan) = fleet.bed.try_berth_in_time(&format!("migrate plan --from {A} --to {B}")).await;
     assert!(!plan.contains("--iot-hubs") && plan.contains("--accept NOT_CHECKED"), "{plan}");
+
+    fleet
+        .bed
+        .try_berth_in_time(&format!("migrate create m1 m0 --to {B} --automatic --wave 1 --wave rest"))
+        .await;
+    let status = fleet.bed.await_status("--accept NOT_CHECKED").await;
+    assert!(!status.contains("--iot-hubs"), "{status}");
+    fleet.bed.run(Command::ClearFaults).await;
+    fleet.bed.await_status("--accept MODULES").await;
+    fleet.stop().await;
+}
+
+#[tokio::test]
+async fn outage_of_the_source_releases_no_command() {
+    let fleet = Fleet::with(&[Trait::Group, Trait::NoHook], Fact::Revoked).await;
+    fleet.bed.berth(&format!("migrate create m1 m0 --to {B} --automatic --wave 1 --wave rest")).await;
+    fleet.bed.await_status("--accept REVOKED").await;
+    fleet.bed.set_outage(A, true).await;
+    for _ in 0..10 {
+        fleet.bed.pass_minutes(1, 10).await;
+        let status = fleet.bed.berth("migrate status 1").await;
+        assert!(!status.contains("--iot-hubs"), "{status}");
+    }
     fleet.stop().await;
 }

@@ -37,7 +37,7 @@ struct State {
     checked: BTreeMap<MigrationNo, BTreeMap<DeviceId, Entry>>,
     /// The devices in which a plan has found a risk, each with its destination. A check replaces the entry.
     sampled: BTreeMap<DeviceId, (HubNo, RiskKinds)>,
-    /// The migrations whose plan only an earlier leader has seen.
+    /// The migrations whose plan only an earlier leader has seen, or has missed the modules.
     unsampled: BTreeSet<MigrationNo>,
     /// Each with its monotonic time.
     summaries: BTreeMap<MigrationNo, (Duration, Arc<HeldMembers>)>,
@@ -100,15 +100,33 @@ impl Holds {
     }
 
     /// Records the risks that a plan has found in a device on its way to `destination`.
-    pub fn set_sampled(&self, device: &DeviceId, destination: HubNo, kinds: RiskKinds) {
+    ///
+    /// Unless its reads are complete, the earlier risks stay. An outage of the source would otherwise release a command.
+    pub fn set_sampled(
+        &self,
+        device: &DeviceId,
+        destination: HubNo,
+        mut kinds: RiskKinds,
+        is_complete: bool,
+    ) {
         let sampled = &mut self.state.lock().sampled;
-        sampled.remove(device);
+        if let Some((hub, earlier)) = sampled.remove(device)
+            && hub == destination
+            && !is_complete
+        {
+            kinds |= earlier;
+        }
         if !kinds.is_empty() {
             if sampled.len() >= SAMPLED_MAX {
                 sampled.pop_first();
             }
             sampled.insert(device.clone(), (destination, kinds));
         }
+    }
+
+    /// Notes that a plan has missed the modules. The plan of a migration that does not exist yet has the number 0.
+    pub fn set_unsampled(&self, no: MigrationNo) {
+        self.state.lock().unsampled.insert(no);
     }
 
     pub fn set_resampled(&self, no: MigrationNo) {
@@ -130,6 +148,9 @@ impl Holds {
         let Some(migration) = snapshot.migrations().get(no) else { return Arc::default() };
         let now = self.term.clock.monotonic();
         let mut state = self.state.lock();
+        if !state.summaries.contains_key(&no) && state.unsampled.remove(&MigrationNo(0)) {
+            state.unsampled.insert(no);
+        }
         let is_large = state.checked.get(&no).is_some_and(|entries| entries.len() > UNCACHED_MAX);
         if let Some((at, held)) = state.summaries.get(&no)
             && is_large
@@ -148,7 +169,9 @@ impl State {
         let mut held = HeldMembers::default();
         let Some(guarded) = migration.guarded() else { return held };
         let no = migration.head.no;
-        held.is_unsampled = self.unsampled.contains(&no) && !(guarded & RiskKinds::WITHHOLDING).is_empty();
+        held.is_unsampled = self.unsampled.contains(&no)
+            && guarded.has(RiskKind::NotChecked)
+            && !(guarded & RiskKinds::WITHHOLDING).is_empty();
         let entries = self.checked.entry(no).or_default();
         entries.retain(|device, entry| {
             let Ok(Some(mapping)) = snapshot.device(device) else { return false };
@@ -199,7 +222,10 @@ impl HeldMembers {
     /// Says why Berth prints no command for a group. Returns `None` if nothing withholds it.
     pub fn withheld(&self, no: MigrationNo) -> Option<String> {
         if self.withholding.is_empty() && self.is_unsampled {
-            return Some("the leader has changed, and shows the command in a few seconds, after a check of the members".to_owned());
+            let command = accept_command(no, RiskKind::NotChecked.into());
+            return Some(format!(
+                "the leader shows the command after a check of the members, usually in a few seconds; to skip that, run `{command}`"
+            ));
         }
         (!self.withholding.is_empty()).then(|| {
             format!(

@@ -10,7 +10,7 @@ use berth_proto::{internal as peer, v1};
 use berth_store::machine::{RowDamage, Snapshot};
 use tokio::time::Instant;
 
-use super::survey_move;
+use super::MoveSurvey;
 use crate::members::chunk_members;
 use crate::moves::Moves;
 
@@ -55,8 +55,9 @@ impl Moves {
         let snapshot = snapshot.clone();
         let scan = berth_edge::scan_pool::run(move || sample_members(&snapshot, no, is_rollback));
         let Ok(Ok(sample)) = scan.await else { return };
-        self.survey_sample(no, sample).await;
-        self.holds.set_resampled(no);
+        if !self.survey_sample(no, sample).await {
+            self.holds.set_resampled(no);
+        }
     }
 
     /// Reads members again in which a plan has found a risk.
@@ -69,7 +70,8 @@ impl Moves {
         self.survey_sample(migration.head.no, sample.collect()).await;
     }
 
-    async fn survey_sample(&self, no: MigrationNo, sample: Vec<peer::SampledMember>) {
+    /// Returns true if it has missed the modules.
+    async fn survey_sample(&self, no: MigrationNo, sample: Vec<peer::SampledMember>) -> bool {
         let hubs = BTreeSet::from_iter(sample.iter().map(|member| (member.from.clone(), member.to.clone())));
         let request = peer::SurveyMove {
             pairs: hubs.into_iter().map(|(from, to)| v1::PlannedPair { from, to, devices: 1 }).collect(),
@@ -78,6 +80,8 @@ impl Moves {
             migration: no.0,
             ..Default::default()
         };
-        survey_move(self, request).await;
+        let survey = MoveSurvey::new(self, request);
+        survey.run().await;
+        survey.lacks_modules.into_inner()
     }
 }

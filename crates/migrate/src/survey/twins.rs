@@ -63,6 +63,7 @@ impl MoveSurvey<'_> {
                 hop.origin.identity = identity.unwrap_or(ObservedIdentity::Missing);
             }
             Err(error) => {
+                member.has_gap |= self.term.azure.has_credential(member.origin) && !is_not_in_tier(&error);
                 self.note_gap(devices_at(member.origin), &error);
                 hop.origin.lacks_twins = is_not_in_tier(&error);
                 if error.is_from_azure && error.cause.is_closed_hub() {
@@ -82,10 +83,14 @@ impl MoveSurvey<'_> {
         self.in_time(self.term.azure.identity(hub, device, Priority::Immediate)).await.ok()
     }
 
-    /// Returns devices of the origins that have modules, including all such sampled members.
+    /// Returns devices that have modules, including all such sampled members. A return to a lost hub deletes those there too.
     pub(super) async fn find_modules(&self) -> BTreeSet<String> {
-        let origins = self.hubs(self.request.sample.iter().map(|member| &member.from));
-        let rows = join_all(origins.into_iter().map(|hub| self.read_modules(hub))).await;
+        let lost = self.snapshot.migrations().lost_sources(self.snapshot.topology());
+        let sample = self.request.sample.iter();
+        let destinations = sample.clone().map(|member| &member.to);
+        let homes = destinations.filter(|name| lost.iter().any(|source| source.hub.name.as_str() == *name));
+        let hubs = self.hubs(sample.map(|member| &member.from).chain(homes));
+        let rows = join_all(hubs.into_iter().map(|hub| self.read_modules(hub))).await;
         rows.iter().flatten().filter_map(|row| Some(row["deviceId"].as_str()?.to_owned())).collect()
     }
 
@@ -98,7 +103,11 @@ impl MoveSurvey<'_> {
         if !page.has_more {
             return page.rows;
         }
-        let members = self.request.sample.iter().filter(|member| member.from == hub.name.as_str());
+        let members = self
+            .request
+            .sample
+            .iter()
+            .filter(|member| [&member.from, &member.to].contains(&&hub.name.to_string()));
         // An ID can contain a single quote, but no double quote.
         let ids = BTreeSet::from_iter(members.map(|member| format!("\"{}\"", member.device_id)));
         let text = format!("{all} WHERE deviceId IN [{}]", Vec::from_iter(ids).join(", "));
