@@ -1,6 +1,7 @@
 //! Opens the connection, its sessions and its links.
 
 use std::hash::{BuildHasher as _, RandomState};
+use std::sync::Arc;
 use std::time::Duration;
 
 use fe2o3_amqp::connection::ConnectionHandle;
@@ -20,14 +21,14 @@ use crate::Io;
 
 /// Timeout for opening the connection, attaching a link or putting a token.
 const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(15);
-/// Time for the close handshake before the socket is dropped.
+/// Time for the last frames before the socket is dropped.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 const BUFFER_BYTES: usize = 64 * 1_024;
 const RECEIVED_BYTES_MAX: u64 = 1_024 * 1_024;
 const CLIENT_VERSION: &str = concat!("berth/", env!("CARGO_PKG_VERSION"));
 
 pub(super) struct Connection {
-    handle: Mutex<ConnectionHandle<()>>,
+    handle: Arc<Mutex<ConnectionHandle<()>>>,
     /// Cancelled when the socket ends. Cancelling it ends the socket.
     pub(super) closed: CancellationToken,
 }
@@ -39,7 +40,7 @@ impl Connection {
         closed: CancellationToken,
     ) -> Result<Self, ClientError> {
         let (library_end, socket_end) = tokio::io::duplex(BUFFER_BYTES);
-        tokio::spawn(copy_until_closed(stream, socket_end, closed.clone()));
+        let socket = tokio::spawn(copy_until_closed(stream, socket_end, closed.clone()));
         let open = fe2o3_amqp::Connection::builder()
             .container_id(unique_name())
             .hostname(host)
@@ -49,7 +50,15 @@ impl Connection {
             .open_with_stream(library_end);
         let handle = tokio::time::timeout(EXCHANGE_TIMEOUT, Box::pin(open)).await.map_err(|_| timed_out())?;
         let handle = handle.map_err(|error| ClientError::failed("open the AMQP connection", error))?;
-        Ok(Self { handle: Mutex::new(handle), closed })
+        let handle = Arc::new(Mutex::new(handle));
+        // Once its handle is dropped, the library spins until the hub confirms the close. A silent hub would cost a
+        // whole core until the socket ends, and would stop a simulated clock for ever.
+        let kept = Arc::clone(&handle);
+        tokio::spawn(async move {
+            let _ = socket.await;
+            drop(kept);
+        });
+        Ok(Self { handle, closed })
     }
 
     /// Runs a request that the hub must answer promptly. A timeout closes the connection.

@@ -147,3 +147,21 @@ async fn closing_feedback_links_does_not_disturb_sends() {
         assert_eq!(client.send(message("accept"), TIMEOUT).await, Ok(()));
     }
 }
+
+#[tokio::test]
+async fn close_at_a_silent_hub_leaves_the_runtime_idle() {
+    let ((client, mut near), (mut far, server)) = (tokio::io::duplex(4_096), tokio::io::duplex(4_096));
+    tokio::spawn(Server::new(Limits::default()).serve(Box::new(server), Arc::new(FakeHub::default())));
+    // The hub is silent once this copy has stopped.
+    let client = tokio::select! {
+        client = Client::connect(client, "hub.example", "key") => client.unwrap(),
+        _ = tokio::io::copy_bidirectional(&mut near, &mut far) => unreachable!(),
+    };
+    drop(client);
+    tokio::time::sleep(Duration::from_millis(20)).await;
+
+    let metrics = tokio::runtime::Handle::current().metrics();
+    let parks = metrics.worker_park_count(0);
+    tokio::time::sleep(Duration::from_millis(100)).await;
+    assert!(metrics.worker_park_count(0) > parks, "a task is spinning");
+}
