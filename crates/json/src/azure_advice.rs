@@ -7,7 +7,7 @@ pub const STATUS_WARNING: &str = "Azure is unchanged, and the next lookup or swe
     identity; to revoke a device, run `berth device revoke ID --reason TEXT`";
 
 pub const REMOVAL_WARNING: &str = "Azure is unchanged, and the next sweep adds back each device that DPS still has; to \
-    retire a device, first delete its enrollment, its registration and its identity; to bar one, run `berth device revoke` instead";
+    retire a device, first delete its enrollment, its registration and its identity; to bar one, run `berth device revoke ID --reason TEXT` instead";
 
 /// Returns advice if a revoked device has an enabled identity at another hub.
 pub fn for_copy(record: &v1::DriftRecord) -> Option<String> {
