@@ -130,6 +130,11 @@ async fn format_11_opens_with_all_its_data() {
     compare_with_history("11").await;
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn data_of_release_0_10_0_opens_whole() {
+    compare_with_history("11-0.10.0").await;
+}
+
 /// No listing shows a mark.
 #[tokio::test(flavor = "multi_thread")]
 async fn format_11_keeps_its_marks() {
