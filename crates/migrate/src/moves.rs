@@ -112,7 +112,9 @@ impl Moves {
         }
         let snapshot = term.directory.newest();
         let migration = snapshot.migrations().get(snapshot.device(device).ok()??.member?.migration)?;
-        let guarded = migration.guarded().filter(|_| !migration.head.phase.is_undone())?;
-        held_by_hook(migration.head.no, losses & guarded)
+        if migration.head.phase.is_undone() {
+            return None;
+        }
+        held_by_hook(migration.head.no, losses & migration.guarded()?)
     }
 }

@@ -179,9 +179,11 @@ impl Restorer {
     ///
     /// DPS deletes the identity of a moving device before it shows the new hub, so the absence must outlast that lag.
     async fn fate_without_twin(&self, query: &DeviceQuery, hub: &Hub) -> QueryResult<Option<TwinFate>> {
-        let (term, device) = (&self.leader.term, &query.device);
+        let term = &self.leader.term;
+        let device = &query.device;
         if term.azure.identity(hub, device, Priority::Spare).await? == ObservedIdentity::Missing {
-            let (epoch, now_ms) = (query.mapping.epoch, term.clock.now_ms());
+            let epoch = query.mapping.epoch;
+            let now_ms = term.clock.now_ms();
             let mut missed = self.missed.lock();
             match missed.get(device, epoch, now_ms).filter(|(no, _)| *no == hub.no) {
                 Some((_, age)) if age >= ABSENCE_MIN => return Ok(Some(TwinFate::Unneeded)),

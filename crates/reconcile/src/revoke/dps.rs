@@ -60,8 +60,8 @@ impl Revocation<'_> {
         let id = self.leader.ids.known_registration(scope.no, self.device, Some(self.mapping));
         // Until DPS answers, the device may be a member of a group, and then has no enrollment to disable.
         let mut command = id.map(|id| {
-            let (dps, id) = (&scope.service_host, id.as_str());
-            format!("{} || {}", az::disable_enrollment(dps, id), az::block_registration(dps, id))
+            let disable = az::disable_enrollment(&scope.service_host, id.as_str());
+            format!("{disable} || {}", az::block_registration(&scope.service_host, id.as_str()))
         });
         result.place = match self.disable(&scope, &mut result, &mut command).await {
             Ok((state, detail)) => place(name, state, detail),

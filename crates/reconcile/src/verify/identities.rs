@@ -179,8 +179,8 @@ impl Verifier {
         }
         let priority = priority_of(case.trigger, &self.term.directory.newest(), case.mapping);
         let result = self.read_twin_within(hub, case.device, priority, HUB_WAIT_MAX).await;
-        // The key of a hub that a team is giving up can lapse. That hub has just told an app that it lacks the device,
-        // so an outdated import would otherwise stay for ever.
+        // The node's key for an old hub can lapse. An app has just had a 404 there, so the device does not use it. An
+        // outdated import would otherwise stay for ever.
         let is_missed =
             case.trigger.follows_hub_miss() && case.mapping.is_some_and(|mapping| mapping.hub == Some(no));
         if is_missed && result.as_ref().is_err_and(|error| error.cause.is_closed_hub()) {
