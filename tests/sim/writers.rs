@@ -20,9 +20,10 @@ use super::devices::WITH_DPS;
 use super::record::Invariant;
 use crate::ledger::apps::{Outcome, Payload, Way, Write};
 use crate::ledger::hubs::Hubs;
-use crate::ledger::{Departure, Event, Ledger, Moment, counts_losses, home};
+use crate::ledger::{Departure, Event, Ledger, Moment, Tally, counts_losses, home};
 
 const PAUSE_MS_MAX: u64 = 300;
+const RESTORATION_MAX: Duration = Duration::from_secs(60);
 
 struct Writer {
     azure: Arc<Azure>,
@@ -114,11 +115,22 @@ impl Sim {
         for departure in departures {
             self.ledger.note(&Event::Left(None, departure));
         }
-        let azure = self.azure.running();
-        let tally = self.world.enter(AZURE, || self.ledger.judge(azure, |device| home(azure, device)));
+        let mut tally = self.judge_writes();
+        // A sleeper can get a write at a hub that has returned, and then register at another. Its twin follows later.
+        let has_outage = steps.iter().any(|step| step.kind == Kind::LoseHub);
+        let deadline = self.world.now() + RESTORATION_MAX;
+        while has_outage && !tally.lost.is_empty() && self.world.now() < deadline {
+            self.pass(Duration::from_secs(1));
+            tally = self.judge_writes();
+        }
         if let Some(loss) = tally.lost.first().filter(|_| !counts_losses()) {
             self.record.violate(Invariant::WritesArrive, loss);
         }
         self.record.lock().writes = tally;
+    }
+
+    fn judge_writes(&self) -> Tally {
+        let azure = self.azure.running();
+        self.world.enter(AZURE, || self.ledger.judge(azure, |device| home(azure, device)))
     }
 }
