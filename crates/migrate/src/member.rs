@@ -150,7 +150,8 @@ impl MemberSteps {
             pending.map(|row| row.device).take(QUERY_DEVICES_MAX).collect()
         };
         let hubs = (origin, state.arrival_hub());
-        self.health.read_losses(device, hubs, reading, guarded, next).await
+        let destination = self.health.read_destination(device, hubs.1, guarded).await?;
+        self.health.read_losses(device, hubs, (reading, destination), guarded, next).await
     }
 
     pub async fn confirm_empty_queue(&self, device: &DeviceId, hub: HubNo) -> QueryResult<CheckObservation> {

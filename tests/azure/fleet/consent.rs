@@ -3,6 +3,7 @@
 use berth_azure::hub::DeviceStatus;
 use berth_client::v1;
 use berth_emulator::Command;
+use berth_tests::process::eventually;
 use serde_json::json;
 
 use super::case::Trait;
@@ -393,6 +394,22 @@ async fn status_names_the_hooks_hold_of_an_instructed_member() {
     assert_eq!(fleet.devices[0].hub, Some(A));
     fleet.accept_as_advised("QUEUED_MESSAGES").await;
     fleet.register_until_at(0, B).await;
+    fleet.stop().await;
+}
+
+#[tokio::test]
+async fn hook_holds_a_member_whose_message_arrives_during_its_check() {
+    let mut fleet = Fleet::start(&[Trait::Group]).await;
+    fleet.move_unplanned(v1::MigrationMode::Handover).await;
+    fleet.wait_for("migrate status 1", "MOVING").await;
+    fleet.bed.rest().await;
+    fleet.bed.run(Command::Latency { operation: "hub.twin.get".to_owned(), ms: 800 }).await;
+    let (device, reads) = (fleet.devices[0], fleet.count_calls("hub.twin.get"));
+    fleet.firmware(device).begin(None).await.unwrap();
+    eventually(async || (fleet.count_calls("hub.twin.get") > reads).then_some(())).await.unwrap();
+    fleet.arrange(Fact::Queue).await;
+    let record = eventually(async || fleet.assignment(device).filter(|record| record.status == "assigned"));
+    assert_eq!(record.await.unwrap().hub.as_deref(), Some(A));
     fleet.stop().await;
 }
 

@@ -313,6 +313,15 @@ impl Fleet {
         panic!("DPS refuses the group");
     }
 
+    pub fn firmware(&self, device: Device) -> dps::Device {
+        let id = RegistrationId::new(device.id).unwrap();
+        let key = SharedKey::decode(&Secret::new(KEY.to_owned())).unwrap();
+        let key = if device.is_in_group { key.derive(&id) } else { key };
+        let host = HostName::new(if device.is_in_second_scope { SECOND_DPS } else { DPS }).unwrap();
+        let scope = IdScope::new(device.scope()).unwrap();
+        dps::Device::new(self.bed.azure_client.clone(), host, scope, id, DeviceKey::Held(key)).unwrap()
+    }
+
     /// Restarts a device. If its registration fails, it stays on its hub. Returns true if DPS assigned a hub.
     pub async fn register(&mut self, index: usize) -> bool {
         let before = self.devices[index];
@@ -328,16 +337,10 @@ impl Fleet {
         if !has_identity {
             self.devices[index].returned_at = self.bed.clock.now();
         }
-        let id = RegistrationId::new(before.id).unwrap();
-        let key = SharedKey::decode(&Secret::new(KEY.to_owned())).unwrap();
-        let key = if before.is_in_group { key.derive(&id) } else { key };
-        let host = HostName::new(if before.is_in_second_scope { SECOND_DPS } else { DPS }).unwrap();
-        let scope = IdScope::new(before.scope()).unwrap();
-        let firmware = dps::Device::new(self.bed.azure_client.clone(), host, scope, id, DeviceKey::Held(key));
         let was_revoked =
             self.is_disabled(before) && self.stored_status(before).await == v1::MappingStatus::Disabled;
 
-        let operation = firmware.unwrap().begin(None).await;
+        let operation = self.firmware(before).begin(None).await;
         let operation =
             operation.unwrap_or_else(|error| panic!("{}: {error}, after:\n{}", before.id, self.report));
         let is_accepted = operation.status == dps::RegistrationStatus::Assigning;

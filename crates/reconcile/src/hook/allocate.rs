@@ -18,8 +18,9 @@ use berth_proto::internal as peer;
 use berth_proto::internal::AllocationRefusal;
 use berth_store::machine::ViewQuery;
 use futures_util::future::BoxFuture;
+use tokio::time::Instant;
 
-use super::guard::member_destination;
+use super::guard::{READ_TIMEOUT, holds_messages, member_destination};
 use super::warnings;
 use crate::reconciler::Reconciler;
 
@@ -115,6 +116,7 @@ impl Allocator {
     async fn decide(&self, request: &AllocationRequest) -> Result<HubAllocation, AllocateError> {
         let mut is_verified = false;
         let mut checked_hub = None;
+        let mut deadline = None;
         for _ in 0..ATTEMPTS_MAX {
             let fresh = self.directory.barrier().await?;
             if fresh.role != Role::Leader {
@@ -142,7 +144,9 @@ impl Allocator {
                 && checked_hub != Some(destination)
             {
                 checked_hub = Some(destination);
-                if let Some(hub) = self.held_at(&fresh.snapshot, device, destination, request).await {
+                let deadline = *deadline.get_or_insert(Instant::now() + READ_TIMEOUT);
+                if let Some(hub) = self.held_at(&fresh.snapshot, device, destination, request, deadline).await
+                {
                     return Ok(HubAllocation { hub, placed: false });
                 }
                 // A rollback may have begun during that read.
@@ -161,7 +165,7 @@ impl Allocator {
                     }
                     return Ok(HubAllocation { hub, placed: false });
                 }
-                Ok(Allocation::Instruct { step, fallback, .. }) => {
+                Ok(Allocation::Instruct { device, step, fallback, .. }) => {
                     // Mark the member as instructed, then decide again: the migration may have been cancelled
                     // in between.
                     let result = match (self.propose(request, Command::Migration(*step)).await, fallback) {
@@ -172,6 +176,11 @@ impl Allocator {
                     };
                     if let Err(rejection) = result {
                         tracing::debug!(%rejection, "migration changed during allocation; retrying");
+                    }
+                    // Berth holds messages only from the instruction on. One that has reached the old hub since the check
+                    // would stay there, so the queue is read again.
+                    if holds_messages(&self.directory.newest(), &device) {
+                        checked_hub = None;
                     }
                     continue;
                 }

@@ -3,19 +3,22 @@
 use std::time::Duration;
 
 use berth_core::allocation::AllocationRequest;
+use berth_core::doubt::Doubt;
 use berth_core::hop::{Hop, OldTwin, Record};
 use berth_core::migration::{Phase, TwinFate};
 use berth_core::risk::{RiskKind, RiskKinds};
 use berth_core::{DeviceId, Hub, HubName, HubNo};
 use berth_store::machine::Snapshot;
+use futures_util::{FutureExt as _, TryFutureExt as _};
+use tokio::time::{Instant, timeout_at};
 
 use super::allocate::Allocator;
 use crate::node::left_twins::left_twin;
 use crate::outcome::QueryResult;
 use crate::probes::hub_health::{HubHealth, ReadRules};
 
-/// Time limit for the reads at the hubs. DPS and the device wait for the hook's response.
-const READ_TIMEOUT: Duration = Duration::from_secs(3);
+/// Time limit for all reads of one call at the hubs. DPS and the device wait for the hook's response.
+pub(super) const READ_TIMEOUT: Duration = Duration::from_secs(3);
 /// For these kinds, the hook trusts the leader's check. The others come with the twin at the origin, at no cost.
 const CHECKED_ONCE: RiskKinds =
     RiskKinds::of(&[RiskKind::TwinOverwritten, RiskKind::Modules, RiskKind::NotChecked]);
@@ -26,6 +29,11 @@ pub(super) fn member_destination(snapshot: &Snapshot, device: &DeviceId) -> Opti
     snapshot.migrations().hub_to_register_at(&mapping)
 }
 
+pub(super) fn holds_messages(snapshot: &Snapshot, device: &DeviceId) -> bool {
+    let mapping = snapshot.device(device).ok().flatten();
+    mapping.is_some_and(|mapping| Doubt::of_messages(snapshot.migrations(), &mapping).is_some())
+}
+
 impl Allocator {
     /// Returns the current hub of a member that must not move now.
     pub(super) async fn held_at(
@@ -34,6 +42,7 @@ impl Allocator {
         device: &DeviceId,
         destination: HubNo,
         request: &AllocationRequest,
+        deadline: Instant,
     ) -> Option<HubName> {
         let topology = snapshot.topology();
         let mapping = snapshot.device(device).ok()??;
@@ -85,7 +94,7 @@ impl Allocator {
             is_checked: member.is_instructed && !is_rollback,
             guarded,
         };
-        let is_held = match tokio::time::timeout(READ_TIMEOUT, visit.awaited(&mut hop)).await {
+        let is_held = match timeout_at(deadline, visit.awaited(&mut hop)).await {
             Ok(Ok(awaited)) => {
                 let now_ms = leader.term.clock.now_ms();
                 let mut holds = leader.term.hook_holds.lock();
@@ -130,16 +139,21 @@ impl Visit<'_> {
             confirms_absence: hop.record == Record::Origin,
             needs_consent: self.guarded.is_some() && !relies_on_check,
         };
-        let origin = self.health.read_member(self.device, self.origin.no, rules).await?;
-        hop.origin = origin.end;
-        if !hop.can_lose() {
-            return Ok(RiskKinds::NONE);
-        }
         if self.is_checked {
             guarded = guarded - CHECKED_ONCE;
         }
+        // A revocation at the origin must reach `hop` even if the destination does not answer in time.
+        let origin = self.health.read_member(self.device, self.origin.no, rules);
+        let origin = origin.inspect_ok(|origin| hop.origin = origin.end);
+        let destination = self.health.read_destination(self.device, self.destination, guarded);
+        // One after the other, two slow hubs would use up the time limit, and healthy members would stay.
+        let (origin, destination) = tokio::try_join!(origin, destination.map(Ok))?;
+        if !hop.can_lose() {
+            return Ok(RiskKinds::NONE);
+        }
         let hubs = (self.origin.no, self.destination);
-        let readings = self.health.read_losses(self.device, hubs, origin, guarded, Vec::new).await?;
+        let readings =
+            self.health.read_losses(self.device, hubs, (origin, destination?), guarded, Vec::new).await?;
         readings.add_to(hop);
         hop.old_twin = self.old_twin;
         Ok(hop.awaited(guarded, readings.unread.is_some()))

@@ -58,39 +58,49 @@ impl HubHealth {
         self.read_member(device, no, ReadRules { confirms_absence: true, needs_consent }).await
     }
 
-    /// Completes the reading at the origin with the facts that the `guarded` kinds depend on. `hubs` are the origin and
-    /// the destination. A query for modules also covers the devices from `next`.
+    /// Reads a device at the hub that it moves to, if one of the `guarded` kinds depends on that.
+    pub async fn read_destination(
+        &self,
+        device: &DeviceId,
+        no: HubNo,
+        guarded: RiskKinds,
+    ) -> QueryResult<MemberReading> {
+        if !guarded.has(RiskKind::TwinOverwritten) {
+            return Ok(MemberReading::default());
+        }
+        // A registry read for each healthy member would slow the move to that small quota.
+        let rules = ReadRules { confirms_absence: false, needs_consent: true };
+        match self.read_member(device, no, rules).await {
+            // Apps can keep a hub above its quota. An urgent rollback would wait for ever, and no consent would help.
+            Err(error) if matches!(error.cause, FailureCause::Throttled { .. }) => Ok(MemberReading {
+                unread: Some(IDENTITY_UNREAD.because(&error.problem)),
+                ..MemberReading::default()
+            }),
+            result => result,
+        }
+    }
+
+    /// Completes the readings at both `hubs` with the modules, if they are `guarded`. A query for modules also covers the
+    /// devices from `next`.
     pub async fn read_losses(
         &self,
         device: &DeviceId,
         hubs: (HubNo, HubNo),
-        origin: MemberReading,
+        (origin, destination): (MemberReading, MemberReading),
         guarded: RiskKinds,
         next: impl Fn() -> Vec<DeviceId>,
     ) -> QueryResult<HubReadings> {
         let MemberReading { end, belongings, unread, .. } = origin;
-        let mut readings = HubReadings { origin: end, belongings, unread, ..HubReadings::default() };
-        if guarded.has(RiskKind::TwinOverwritten) {
-            // A registry read for each healthy member would slow the move to that small quota.
-            let rules = ReadRules { confirms_absence: false, needs_consent: true };
-            let destination = match self.read_member(device, hubs.1, rules).await {
-                // Apps can keep a hub above its quota. An urgent rollback would wait for ever, and no consent would help.
-                Err(error) if matches!(error.cause, FailureCause::Throttled { .. }) => MemberReading {
-                    unread: Some(IDENTITY_UNREAD.because(&error.problem)),
-                    ..MemberReading::default()
-                },
-                result => result?,
-            };
-            readings.destination = destination.end;
-            readings.unread = readings.unread.or(destination.unread);
-        }
+        let (unread, destination) = (unread.or(destination.unread), destination.end);
+        let mut readings =
+            HubReadings { origin: end, destination, belongings, unread, ..HubReadings::default() };
         if !guarded.has(RiskKind::Modules) || belongings.is_edge {
             return Ok(readings);
         }
         let snapshot = self.term.directory.newest();
         let topology = snapshot.topology();
         let migration = migration_of(&snapshot, device).ok_or_else(QueryError::superseded)?;
-        for (no, end) in [(hubs.0, end), (hubs.1, readings.destination)] {
+        for (no, end) in [(hubs.0, end), (hubs.1, destination)] {
             // Berth restores no module after an outage, and DPS deletes those that have survived when the device returns.
             let is_lost =
                 || snapshot.migrations().lost_sources(topology).iter().any(|source| source.hub.no == no);
