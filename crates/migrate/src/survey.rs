@@ -206,7 +206,7 @@ impl<'a> MoveSurvey<'a> {
         let mut members = Vec::from_iter(members.into_iter().flatten());
         let lacks_modules = *self.lacks_modules.lock();
         if lacks_modules && request.evacuated.is_empty() {
-            self.holds.set_unsampled(MigrationNo(request.migration));
+            self.holds.set_unsampled((request.migration != 0).then_some(MigrationNo(request.migration)));
         }
         for member in &mut members {
             member.hop.belongings.has_modules = with_modules.contains(member.device.as_str());

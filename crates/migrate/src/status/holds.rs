@@ -39,6 +39,8 @@ struct State {
     sampled: BTreeMap<DeviceId, (HubNo, RiskKinds)>,
     /// The migrations whose plan only an earlier leader has seen, or has missed the modules.
     unsampled: BTreeSet<MigrationNo>,
+    /// The plan of a future migration has missed the modules. Any later migration may be that one.
+    has_incomplete_plan: bool,
     /// Each with its monotonic time.
     summaries: BTreeMap<MigrationNo, (Duration, Arc<HeldMembers>)>,
 }
@@ -124,9 +126,11 @@ impl Holds {
         }
     }
 
-    /// Notes that a plan has missed the modules. The plan of a migration that does not exist yet has the number 0.
-    pub fn set_unsampled(&self, no: MigrationNo) {
-        self.state.lock().unsampled.insert(no);
+    /// Notes that a plan has missed the modules. `no` is `None` if its migration does not exist yet.
+    pub fn set_unsampled(&self, no: Option<MigrationNo>) {
+        let mut state = self.state.lock();
+        state.unsampled.extend(no);
+        state.has_incomplete_plan |= no.is_none();
     }
 
     pub fn set_resampled(&self, no: MigrationNo) {
@@ -148,7 +152,7 @@ impl Holds {
         let Some(migration) = snapshot.migrations().get(no) else { return Arc::default() };
         let now = self.term.clock.monotonic();
         let mut state = self.state.lock();
-        if !state.summaries.contains_key(&no) && state.unsampled.remove(&MigrationNo(0)) {
+        if state.has_incomplete_plan && !state.summaries.contains_key(&no) {
             state.unsampled.insert(no);
         }
         let is_large = state.checked.get(&no).is_some_and(|entries| entries.len() > UNCACHED_MAX);
