@@ -201,8 +201,7 @@ impl Migrator {
         snapshot: &Snapshot,
         devices: &[&DeviceId],
     ) -> QueryResult<Option<(DeviceId, HubName, MigrationNo)>> {
-        let Some(moves) = self.moves() else { return Ok(None) };
-        moves.twins.open_revocation(snapshot, devices).await
+        self.moves_or_blank().twins.open_revocation(snapshot, devices).await
     }
 
     /// Returns a warning for each enrollment group that has devices on hubs that it excludes.
