@@ -100,7 +100,7 @@ impl Sim {
         sim.start_chores();
         sim.start_callers();
         sim.start_apps();
-        sim.start_twin_writer(&case.steps);
+        sim.start_twin_writer();
         sim
     }
 

@@ -38,7 +38,7 @@ impl Sim {
         let Some(migrations) = self.end_migrations() else { return };
         self.is_busy.send_replace(false);
         self.wait_for_connections();
-        if let Some(broken) = self.faults.first().map(|fault| fault.node) {
+        if let Some(broken) = self.faults.first().map(|fault| fault.broken_node(self.leader())) {
             self.check_majority();
             self.check_calls_without(broken);
             self.heal();

@@ -40,6 +40,12 @@ impl Fault {
     pub fn is_lasting(&self) -> bool {
         self.until == NEVER
     }
+
+    /// Returns the node that may be unable to serve. If a link of the leader is cut, that is the node at its other end.
+    pub fn broken_node(&self, leader: Option<usize>) -> usize {
+        let is_leaders_link = self.step.kind == Kind::Cut && leader == Some(self.node);
+        if is_leaders_link { (self.node + 1) % 3 } else { self.node }
+    }
 }
 
 impl Sim {

@@ -7,7 +7,7 @@ use berth_client::{Client, Options, Resolver, ResolverOptions, v1};
 use berth_host::random_range;
 use berth_server::run::Node;
 use berth_tests::azure::Azure;
-use berth_tests::load::device_id;
+use berth_tests::load::{device_id, hub_name};
 use berth_tests::process::admin_channel;
 use parking_lot::Mutex;
 use tokio::time::{sleep, timeout};
@@ -16,7 +16,7 @@ use tonic::transport::{Channel, Endpoint};
 use super::apps::{HUBS, PROMPT};
 use super::case::{Kind, Step, Trait};
 use super::cluster::{APPS, AZURE, Sim, endpoint};
-use super::devices::WITH_DPS;
+use super::devices::{ASLEEP, FLEET_HUBS, WITH_DPS, device_number};
 use super::record::Invariant;
 use crate::ledger::apps::{Outcome, Payload, Way, Write};
 use crate::ledger::hubs::Hubs;
@@ -32,14 +32,13 @@ struct Writer {
     channels: [Channel; 3],
     resolver: Resolver,
     hubs: Hubs,
-    payloads: &'static [Payload],
 }
 
 impl Writer {
     async fn write(self: Arc<Self>) {
         let id = device_id(random_range(WITH_DPS));
         let way = [Way::Follow, Way::Resolver][random_range(0..2)];
-        let payload = self.payloads[random_range(0..self.payloads.len())];
+        let payload = [Payload::Twin, Payload::Message][random_range(0..2)];
         self.ledger.record((&id, way, payload), || self.observe(&id), |write| self.send(write)).await;
     }
 
@@ -48,7 +47,13 @@ impl Writer {
         let nodes = self.nodes.lock().each_ref().map(Weak::upgrade);
         let snapshots = nodes.iter().flatten().map(|node| node.directory().newest());
         let newest = snapshots.max_by_key(|snapshot| snapshot.revision());
-        newest.map(|snapshot| Moment::observe(self.azure.running(), &snapshot, id)).unwrap_or_default()
+        let mut moment =
+            newest.map(|snapshot| Moment::observe(self.azure.running(), &snapshot, id)).unwrap_or_default();
+        // An evacuation deletes the record of a sleeper, which still uses its first hub.
+        if device_number(id).is_some_and(|number| ASLEEP.contains(&number)) {
+            moment.home.get_or_insert(hub_name(FLEET_HUBS.start));
+        }
+        moment
     }
 
     async fn send(&self, write: Write) -> Outcome {
@@ -61,15 +66,12 @@ impl Writer {
 }
 
 impl Sim {
-    pub fn start_twin_writer(&mut self, steps: &[Step]) {
+    pub fn start_twin_writer(&mut self) {
         if !self.has(Trait::Writes) {
             return;
         }
         self.world.enter(AZURE, || self.azure.running().record_deliveries());
-        // The AMQP library spins while a connection closes, which stops simulated time. An outage would close one.
-        let has_outage = steps.iter().any(|step| step.kind == Kind::LoseHub);
-        let payloads: &[_] = if has_outage { &[Payload::Twin] } else { &[Payload::Twin, Payload::Message] };
-        let writer = Arc::new(self.world.enter(APPS[0], || self.new_writer(payloads)));
+        let writer = Arc::new(self.world.enter(APPS[0], || self.new_writer()));
         let is_busy = self.is_busy.subscribe();
         self.world.spawn(APPS[0], async move {
             while *is_busy.borrow() {
@@ -81,12 +83,11 @@ impl Sim {
         });
     }
 
-    fn new_writer(&self, payloads: &'static [Payload]) -> Writer {
+    fn new_writer(&self) -> Writer {
         let addresses = [0, 1, 2].map(endpoint);
         let channel = |addr| admin_channel(&Endpoint::from_shared(format!("http://{addr}")).unwrap(), addr);
         let client = Client::connect(&addresses.map(|addr| addr.to_string()), Options::default()).unwrap();
         Writer {
-            payloads,
             azure: Arc::clone(&self.azure),
             ledger: Arc::clone(&self.ledger),
             nodes: Arc::clone(&self.nodes),

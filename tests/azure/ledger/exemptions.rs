@@ -1,7 +1,7 @@
 //! Every case in which an acknowledged write may be lost, and the facts that decide it. None asks for Berth's doubt.
 
 use berth_core::migration::Phase;
-use berth_core::{EvidenceSource, HubNo};
+use berth_core::{EvidenceSource, HubNo, Mapping};
 use berth_emulator::RunningEmulator;
 use berth_store::machine::Snapshot;
 
@@ -21,6 +21,8 @@ pub enum Exemption {
     MoveWithoutDps,
     /// Opt-in: the operator has completed an evacuation from a lost source, and the write went to its target.
     CompletedEvacuation,
+    /// Opt-in: the message was queued for a device that the operator had left behind as a straggler.
+    Straggler,
     /// Inherent: the write was at the device's hub, which was then evacuated as lost.
     LostHub,
     /// Inherent: the write was at the device's hub, and another tool then took the device to another DPS instance.
@@ -72,6 +74,7 @@ pub struct Moment {
     pub is_set_by_operator: bool,
     is_marked: bool,
     is_instructed: bool,
+    is_straggler: bool,
     is_moved_without_dps: bool,
 }
 
@@ -100,6 +103,7 @@ impl Moment {
             standby: mapping.hub.filter(|_| is_given_up).and_then(name),
             is_set_by_operator: !is_migrated && mapping.evidence.source == EvidenceSource::Operator,
             is_instructed: mapping.member.is_some_and(|member| member.is_instructed),
+            is_straggler: is_straggler(snapshot, device, &mapping),
             is_marked: mapping.standing_mark().is_some(),
             is_moved_without_dps: mapping.scope.is_none() && is_migrated,
             ..moment
@@ -107,13 +111,25 @@ impl Moment {
     }
 }
 
+/// Returns true from the operator's `complete --stragglers` until the device arrives.
+fn is_straggler(snapshot: &Snapshot, device: &str, mapping: &Mapping) -> bool {
+    snapshot.migrations().iter().any(|migration| {
+        let no = migration.head.no;
+        let is_pending = mapping.member.is_some_and(|member| member.migration == no && !member.is_settled);
+        let outcome = snapshot.member_outcome(no, &device.parse().unwrap()).unwrap();
+        (is_pending && migration.head.phase == Phase::Completing)
+            || outcome.is_some_and(|outcome| migration.awaits_straggler(outcome, mapping))
+    })
+}
+
 impl Exemption {
-    const ALL: [Self; 11] = [
+    const ALL: [Self; 12] = [
         Self::Deleted,
         Self::ResetPolicy,
         Self::ChosenCopy,
         Self::MoveWithoutDps,
         Self::CompletedEvacuation,
+        Self::Straggler,
         Self::LostHub,
         Self::OtherTool,
         Self::UnfoundLeftover,
@@ -142,6 +158,7 @@ impl Exemption {
             Self::ChosenCopy => is_misled && (moment.is_set_by_operator || moment.is_enforced),
             Self::MoveWithoutDps => moment.is_moved_without_dps,
             Self::CompletedEvacuation => moment.standby.as_deref() == Some(hub) && !is_home,
+            Self::Straggler => is_home && moment.is_straggler && write.payload == Payload::Message,
             Self::LostHub => has_event(&|event| matches!(event, Event::HubLost(lost) if lost == hub)),
             Self::OtherTool => {
                 has_event(&|event| matches!(event, Event::ScopeChanged(id) if *id == write.device))
