@@ -397,20 +397,33 @@ async fn status_names_the_hooks_hold_of_an_instructed_member() {
     fleet.stop().await;
 }
 
-#[tokio::test]
-async fn hook_holds_a_member_whose_message_arrives_during_its_check() {
+/// Registers `m0`, and runs `event` after the hook's first read. Returns the hub that it gets.
+async fn register_beside(event: Command) -> String {
     let mut fleet = Fleet::start(&[Trait::Group]).await;
     fleet.move_unplanned(v1::MigrationMode::Handover).await;
     fleet.wait_for("migrate status 1", "MOVING").await;
     fleet.bed.rest().await;
     fleet.bed.run(Command::Latency { operation: "hub.twin.get".to_owned(), ms: 800 }).await;
+    fleet.bed.run(Command::Disconnect { hub: A.to_owned(), device: "m0".to_owned() }).await;
     let (device, reads) = (fleet.devices[0], fleet.count_calls("hub.twin.get"));
     fleet.firmware(device).begin(None).await.unwrap();
     eventually(async || (fleet.count_calls("hub.twin.get") > reads).then_some(())).await.unwrap();
-    fleet.arrange(Fact::Queue).await;
+    fleet.bed.run(event).await;
     let record = eventually(async || fleet.assignment(device).filter(|record| record.status == "assigned"));
-    assert_eq!(record.await.unwrap().hub.as_deref(), Some(A));
+    let hub = record.await.unwrap().hub.unwrap();
     fleet.stop().await;
+    hub
+}
+
+#[tokio::test]
+async fn hook_holds_a_member_whose_message_arrives_during_its_check() {
+    let message = Command::Queue { hub: A.to_owned(), device: "m0".to_owned(), messages: 1 };
+    assert_eq!(register_beside(message).await, A);
+}
+
+#[tokio::test]
+async fn hook_holds_a_member_whose_second_read_fails() {
+    assert_eq!(register_beside(fail("hub.twin.get", 500, None, 9_999)).await, A);
 }
 
 #[tokio::test]

@@ -18,9 +18,8 @@ use berth_proto::internal as peer;
 use berth_proto::internal::AllocationRefusal;
 use berth_store::machine::ViewQuery;
 use futures_util::future::BoxFuture;
-use tokio::time::Instant;
 
-use super::guard::{READ_TIMEOUT, holds_messages, member_destination};
+use super::guard::{Reads, holds_messages, member_destination};
 use super::warnings;
 use crate::reconciler::Reconciler;
 
@@ -116,7 +115,7 @@ impl Allocator {
     async fn decide(&self, request: &AllocationRequest) -> Result<HubAllocation, AllocateError> {
         let mut is_verified = false;
         let mut checked_hub = None;
-        let mut deadline = None;
+        let mut reads = None;
         for _ in 0..ATTEMPTS_MAX {
             let fresh = self.directory.barrier().await?;
             if fresh.role != Role::Leader {
@@ -144,9 +143,8 @@ impl Allocator {
                 && checked_hub != Some(destination)
             {
                 checked_hub = Some(destination);
-                let deadline = *deadline.get_or_insert(Instant::now() + READ_TIMEOUT);
-                if let Some(hub) = self.held_at(&fresh.snapshot, device, destination, request, deadline).await
-                {
+                let reads = reads.get_or_insert_with(Reads::start);
+                if let Some(hub) = self.held_at(&fresh.snapshot, device, destination, request, reads).await {
                     return Ok(HubAllocation { hub, placed: false });
                 }
                 // A rollback may have begun during that read.
@@ -179,7 +177,10 @@ impl Allocator {
                     }
                     // Berth holds messages only from the instruction on. One that has reached the old hub since the check
                     // would stay there, so the queue is read again.
-                    if holds_messages(&self.directory.newest(), &device) {
+                    if let Some(reads) = &mut reads
+                        && holds_messages(&self.directory.newest(), &device)
+                    {
+                        reads.has_instructed = true;
                         checked_hub = None;
                     }
                     continue;

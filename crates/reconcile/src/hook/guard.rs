@@ -18,10 +18,23 @@ use crate::outcome::QueryResult;
 use crate::probes::hub_health::{HubHealth, ReadRules};
 
 /// Time limit for all reads of one call at the hubs. DPS and the device wait for the hook's response.
-pub(super) const READ_TIMEOUT: Duration = Duration::from_secs(3);
+const READ_TIMEOUT: Duration = Duration::from_secs(3);
 /// For these kinds, the hook trusts the leader's check. The others come with the twin at the origin, at no cost.
 const CHECKED_ONCE: RiskKinds =
     RiskKinds::of(&[RiskKind::TwinOverwritten, RiskKind::Modules, RiskKind::NotChecked]);
+
+/// The state of one call's reads at the hubs.
+pub(super) struct Reads {
+    deadline: Instant,
+    /// This call has checked the member, and has then instructed it.
+    pub(super) has_instructed: bool,
+}
+
+impl Reads {
+    pub(super) fn start() -> Self {
+        Self { deadline: Instant::now() + READ_TIMEOUT, has_instructed: false }
+    }
+}
 
 /// Returns the hub at which a device must register, if it is a member of a migration.
 pub(super) fn member_destination(snapshot: &Snapshot, device: &DeviceId) -> Option<HubNo> {
@@ -42,7 +55,7 @@ impl Allocator {
         device: &DeviceId,
         destination: HubNo,
         request: &AllocationRequest,
-        deadline: Instant,
+        reads: &Reads,
     ) -> Option<HubName> {
         let topology = snapshot.topology();
         let mapping = snapshot.device(device).ok()??;
@@ -85,20 +98,19 @@ impl Allocator {
                 }
                 _ => OldTwin::Unprotected,
             };
-        let visit = Visit {
-            old_twin,
-            health,
-            device,
-            origin,
-            destination,
-            is_checked: member.is_instructed && !is_rollback,
-            guarded,
+        let is_checked = member.is_instructed && !is_rollback;
+        let trusted = match (is_checked, reads.has_instructed) {
+            (false, _) => RiskKinds::NONE,
+            // No one else has read the queue since the instruction, so this read must succeed.
+            (true, true) => CHECKED_ONCE - RiskKind::NotChecked.into(),
+            (true, false) => CHECKED_ONCE,
         };
-        let is_held = match timeout_at(deadline, visit.awaited(&mut hop)).await {
+        let visit = Visit { old_twin, health, device, origin, destination, trusted, guarded };
+        let is_held = match timeout_at(reads.deadline, visit.awaited(&mut hop)).await {
             Ok(Ok(awaited)) => {
                 let now_ms = leader.term.clock.now_ms();
                 let mut holds = leader.term.hook_holds.lock();
-                if visit.is_checked {
+                if is_checked {
                     holds.set_instructed(device, mapping.epoch, awaited, now_ms);
                 } else {
                     holds.set_waiting(device, awaited, now_ms);
@@ -123,8 +135,8 @@ struct Visit<'a> {
     origin: &'a Hub,
     destination: HubNo,
     old_twin: OldTwin,
-    /// The leader has read both hubs, and has then instructed the member.
-    is_checked: bool,
+    /// The kinds that an earlier check has ruled out.
+    trusted: RiskKinds,
     /// See [`berth_core::migration::Migration::guarded`].
     guarded: Option<RiskKinds>,
 }
@@ -132,16 +144,14 @@ struct Visit<'a> {
 impl Visit<'_> {
     /// Adds the hubs' facts to `hop`. Returns the risks for which the member stays.
     async fn awaited(&self, hop: &mut Hop) -> QueryResult<RiskKinds> {
-        let mut guarded = self.guarded.unwrap_or_default();
+        let guarded = self.guarded.unwrap_or_default();
         // A hub that closes after the check could hide a revocation, so it holds the member unless that is accepted.
-        let relies_on_check = self.is_checked && guarded.has(RiskKind::NotChecked);
+        let relies_on_check = (guarded & self.trusted).has(RiskKind::NotChecked);
         let rules = ReadRules {
             confirms_absence: hop.record == Record::Origin,
             needs_consent: self.guarded.is_some() && !relies_on_check,
         };
-        if self.is_checked {
-            guarded = guarded - CHECKED_ONCE;
-        }
+        let guarded = guarded - self.trusted;
         // A revocation at the origin must reach `hop` even if the destination does not answer in time.
         let origin = self.health.read_member(self.device, self.origin.no, rules);
         let origin = origin.inspect_ok(|origin| hop.origin = origin.end);
@@ -160,6 +170,6 @@ impl Visit<'_> {
     }
 
     fn waits_if_unread(&self) -> bool {
-        !self.is_checked && self.guarded.is_some_and(|kinds| kinds.has(RiskKind::NotChecked))
+        self.guarded.is_some_and(|kinds| (kinds - self.trusted).has(RiskKind::NotChecked))
     }
 }
