@@ -47,6 +47,8 @@ impl Api {
     ) -> Result<(), ApiError> {
         let open = self.migrator.open_revocation(before, devices).await.map_err(|_| overloaded_error())?;
         let Some((device, hub, no)) = open else { return Ok(()) };
+        // Only the leader knows which identities it has disabled. A follower would refuse for ever.
+        self.leader()?;
         let message = format!(
             "`{device}` is revoked, and Berth needs its mapping to disable its identity at {hub}; repeat this a few seconds \
              after that hub has answered; if the hub is gone for good, first end migration {no} and run `berth migrate forget {no}`"

@@ -84,6 +84,8 @@ impl Api {
         if losses.is_empty() {
             return Ok(());
         }
+        // Only the leader knows which identities it has disabled. A follower would refuse for ever.
+        self.leader()?;
         let kinds = accepted | losses.iter().map(|loss| loss.kind).collect();
         let texts = Vec::from_iter(losses.into_iter().map(|loss| loss.text)).join("; ");
         let message = format!("migration {no} is still needed: {texts}; keep it, or add --accept {kinds}");
