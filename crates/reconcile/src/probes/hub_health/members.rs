@@ -91,7 +91,8 @@ impl HubHealth {
         next: impl Fn() -> Vec<DeviceId>,
     ) -> QueryResult<HubReadings> {
         let MemberReading { end, belongings, unread, .. } = origin;
-        let (unread, destination) = (unread.or(destination.unread), destination.end);
+        let unread = unread.or(destination.unread);
+        let destination = destination.end;
         let mut readings =
             HubReadings { origin: end, destination, belongings, unread, ..HubReadings::default() };
         if !guarded.has(RiskKind::Modules) || belongings.is_edge {
