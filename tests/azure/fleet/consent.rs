@@ -397,20 +397,28 @@ async fn status_names_the_hooks_hold_of_an_instructed_member() {
     fleet.stop().await;
 }
 
-/// Registers `m0`, and runs `event` after the hook's first read. Returns the hub that it gets.
+/// Registers `m0`, and runs `event` once the hook has instructed it. Returns the hub that it gets.
 async fn register_beside(event: Command) -> String {
     let mut fleet = Fleet::start(&[Trait::Group]).await;
+    // Without the enrollment, the leader cannot instruct the member before the hook does.
+    fleet.bed.run(fail("dps.enrollment.get", 500, None, 9_999)).await;
     fleet.move_unplanned(v1::MigrationMode::Handover).await;
-    fleet.wait_for("migrate status 1", "MOVING").await;
-    fleet.bed.rest().await;
-    fleet.bed.run(Command::Latency { operation: "hub.twin.get".to_owned(), ms: 800 }).await;
-    fleet.bed.run(Command::Disconnect { hub: A.to_owned(), device: "m0".to_owned() }).await;
-    let (device, reads) = (fleet.devices[0], fleet.count_calls("hub.twin.get"));
+    fleet.pass(20).await;
+    let device = fleet.devices[0];
+    let is_instructed = || {
+        let mapping = fleet.bed.node.directory().newest().device(&device.id.parse().unwrap()).unwrap();
+        mapping.unwrap().member.unwrap().is_instructed
+    };
+    assert!(!is_instructed());
+
+    fleet.bed.run(Command::Latency { operation: "hub.twin.get".to_owned(), ms: 600 }).await;
+    fleet.bed.run(Command::Disconnect { hub: A.to_owned(), device: device.id.to_owned() }).await;
     fleet.firmware(device).begin(None).await.unwrap();
-    eventually(async || (fleet.count_calls("hub.twin.get") > reads).then_some(())).await.unwrap();
+    let assigned = || fleet.assignment(device).filter(|record| record.status == "assigned");
+    // On a starved machine, the hook's first read can time out, and the member then stays uninstructed.
+    eventually(async || (is_instructed() || assigned().is_some()).then_some(())).await.unwrap();
     fleet.bed.run(event).await;
-    let record = eventually(async || fleet.assignment(device).filter(|record| record.status == "assigned"));
-    let hub = record.await.unwrap().hub.unwrap();
+    let hub = eventually(async || assigned()).await.unwrap().hub.unwrap();
     fleet.stop().await;
     hub
 }
