@@ -58,6 +58,24 @@ async fn one_of_three_restored_nodes_serves() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn empty_nodes_that_start_first_join_the_restored_node() {
+    let (mut cluster, file) = lost_cluster().await;
+    succeed(&restore_command(&cluster, &file, 0));
+    for index in 1..3 {
+        cluster.clear_log(index);
+        cluster.spawn(index);
+        let waits = || async { cluster.log(index).contains("bootstrap waits for").then_some(()) };
+        eventually(waits).await.unwrap();
+    }
+
+    cluster.spawn(0);
+    for index in 0..3 {
+        cluster.wait_ready(index, Health::Read).await;
+    }
+    assert_eq!(cluster.recount(2).await.devices, 10);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn later_restore_leaves_a_serving_cluster_alone_and_can_be_recovered() {
     let _expected = expect_errors(&[YIELDED]);
     let (mut cluster, file) = lost_cluster().await;

@@ -224,8 +224,7 @@ async fn bootstrap(
         let members: Vec<_> = hellos.values().filter(has_cluster).collect();
         if !members.is_empty() {
             // The first election may need this node's vote.
-            let is_new =
-                members.iter().all(|hello| hello.last_log.is_none_or(|last| last.index == FOUNDING_INDEX));
+            let is_new = members.iter().copied().all(is_founding);
             if is_new && node_id != SINGLE_ID && identity_store.identity().node_id == Some(node_id) {
                 break;
             }
@@ -266,6 +265,14 @@ async fn bootstrap(
     });
     let initial_members = Some(others.chain([(node_id, local.clone())]).collect());
     Ok(ResolvedNode { node_id, initial_members, founder_levels })
+}
+
+/// Returns whether a member's cluster may still be in its first election.
+fn is_founding(hello: &pb::HelloResponse) -> bool {
+    // A restored node shows no log until it has decided to serve, and neither does a node that has just joined it.
+    // Their cluster never calls a founder's ID, so a node that kept its own would wait for ever.
+    let is_restored = hello.restore_epoch > 0 || hello.newcomer_epoch > 0;
+    !is_restored && hello.last_log.is_none_or(|last| last.index == FOUNDING_INDEX)
 }
 
 /// Assigns IDs to the founders in name order, starting at 1.
