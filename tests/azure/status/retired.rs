@@ -20,7 +20,6 @@ async fn full_hub(deletes_records: bool) -> AzureBed {
 
 /// Waits until `PLACE_FULL` has the count, and returns its fix.
 async fn fix(bed: &AzureBed) -> String {
-    bed.pass_minutes(1, 5).await;
     let found = eventually(|| async {
         let status = bed.json("status").await;
         let full = status["conditions"].as_array()?.iter().find(|found| found["kind"] == "PLACE_FULL")?;
@@ -36,7 +35,10 @@ async fn fix(bed: &AzureBed) -> String {
 #[tokio::test]
 async fn full_hub_names_its_retired_devices_and_their_removal() {
     let bed = full_hub(true).await;
-    let fix = fix(&bed).await;
+    bed.pass_minutes(1, 5).await;
+    // The count can appear before DPS has answered for the sample, and only the sample allows the advice.
+    let advice = eventually(|| async { Some(fix(&bed).await).filter(|fix| fix.contains("remove")) });
+    let fix = advice.await.expect("no advice to remove devices");
     let command = printed_commands(&fix)[0];
     assert_eq!(command, format!("device remove --hub {A} --retired-for 90d --dry-run"));
     assert!(bed.berth(command).await.contains("No devices match"));
@@ -52,8 +54,9 @@ async fn full_hub_names_its_retired_devices_and_their_removal() {
 #[tokio::test]
 async fn emptied_hub_gets_no_advice_to_remove_devices() {
     let bed = full_hub(false).await;
-    assert!(!fix(&bed).await.contains("remove"));
+    bed.pass_minutes(1, 5).await;
     await_conditions(&bed, "HUB_EMPTIED", &[A]).await;
+    assert!(!fix(&bed).await.contains("remove"));
     bed.stop().await;
 }
 
@@ -62,6 +65,7 @@ async fn hub_that_may_be_emptied_gets_no_such_advice_while_dps_is_down() {
     let bed = full_hub(false).await;
     bed.set_outage(DPS, true).await;
     let bed = bed.restart().await;
+    bed.pass_minutes(1, 5).await;
     assert!(!fix(&bed).await.contains("remove"));
     bed.stop().await;
 }
