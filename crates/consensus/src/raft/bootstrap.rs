@@ -269,10 +269,9 @@ async fn bootstrap(
 
 /// Returns whether a member's cluster may still be in its first election.
 fn is_founding(hello: &pb::HelloResponse) -> bool {
-    // A restored node shows no log until it has decided to serve, and neither does a node that has just joined it.
-    // Their cluster never calls a founder's ID, so a node that kept its own would wait for ever.
-    let is_restored = hello.restore_epoch > 0 || hello.newcomer_epoch > 0;
-    !is_restored && hello.last_log.is_none_or(|last| last.index == FOUNDING_INDEX)
+    // A node that has just joined a restored one has no log yet. Their cluster never calls a founder's ID, so a node
+    // that kept its own would wait for ever.
+    hello.restore_epoch == 0 && hello.last_log.is_none_or(|last| last.index == FOUNDING_INDEX)
 }
 
 /// Assigns IDs to the founders in name order, starting at 1.
@@ -305,7 +304,10 @@ async fn query_founders(
                 found: hello.name,
             });
         }
-        hellos.insert(*id, hello);
+        // A restored node that has yet to decide shows no log, and may never serve. It counts as not started.
+        if hello.newcomer_epoch == 0 {
+            hellos.insert(*id, hello);
+        }
     }
     Ok(hellos)
 }
