@@ -150,7 +150,7 @@ async fn old_identity_is_disabled_within_a_minute_of_the_return() {
 #[tokio::test]
 async fn mapping_stays_until_the_old_identity_is_disabled() {
     let bed = revoke_during_outage(true).await;
-    for devices in [STOLEN, "--status disabled --yes"] {
+    for devices in [STOLEN, "--status disabled --yes", &format!("{STOLEN} {OTHER} --dry-run")] {
         let (code, output) = bed.try_berth(&format!("device remove {devices}")).await;
         assert!(code == 1 && output.contains(A), "{output}");
     }

@@ -82,6 +82,7 @@ pub(super) async fn run(common: &GlobalArgs, args: RemoveArgs, screen: &mut Scre
     if selection.is_over_limit() {
         return Err(too_many());
     }
+    writer::check_revoked(&client, &selection).await?;
     let (selected, missing, dry_run) = (selection.count(), selection.missing, args.write.dry_run);
     let migrating: u64 = selection.migrating.values().sum();
     if migrating > 0 {
@@ -165,6 +166,8 @@ pub struct Selection {
     /// A revision that was read before any of the devices.
     revision: u64,
     epochs: BTreeMap<String, u64>,
+    /// The selected devices that are disabled.
+    revoked: Vec<String>,
     /// Number of selected devices in each migration.
     migrating: BTreeMap<String, u64>,
     /// Number of listed IDs that are not in the directory.
@@ -256,6 +259,9 @@ impl Selection {
 
     fn add(&mut self, mapping: v1::Mapping) {
         self.has_scope |= !mapping.scope.is_empty();
+        if mapping.status() == v1::MappingStatus::Disabled {
+            self.revoked.push(mapping.device_id.clone());
+        }
         let is_new = self.epochs.insert(mapping.device_id, mapping.epoch).is_none();
         if let Some(active) = mapping.r#move.filter(|_| is_new) {
             *self.migrating.entry(active.migration).or_default() += 1;

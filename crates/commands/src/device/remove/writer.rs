@@ -21,6 +21,25 @@ const IN_FLIGHT: usize = 128;
 /// A device's ID, and its epoch at the selection.
 type Selected<'a> = (&'a String, &'a u64);
 
+/// Fails if Berth still needs the mapping of a revoked device. A preview would promise its removal, and a run would stop
+/// halfway.
+pub(super) async fn check_revoked(client: &Client, selection: &Selection) -> Result<(), Error> {
+    for chunk in selection.revoked.chunks(BATCH_DEVICES) {
+        let request =
+            v1::BatchRemoveRequest { device_ids: chunk.to_vec(), validate_only: true, ..Default::default() };
+        let Err(error) = client.batch_remove(request).await else { continue };
+        let is_needed = matches!(
+            error.api_error(),
+            Some(ApiError::Simple { reason: v1::ErrorReason::RiskNotAccepted, .. })
+        );
+        // No other refusal is about a revocation. For example, a reader may preview a removal, but not validate one.
+        if is_needed || error.is_unavailable() {
+            return Err(error);
+        }
+    }
+    Ok(())
+}
+
 /// Returns the number of devices that were kept, and the number that left each migration.
 pub(super) async fn remove(
     client: &Client,
