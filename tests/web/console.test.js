@@ -938,7 +938,7 @@ test('a stalled move names the choices, and no time left', async (t) => {
   await page.waitForResponse(/migration/);
   await page.waitForResponse(/migration/);
   await sees(page, '“Set nudge” with a disconnect');
-  assert.match(await page.locator('.notice li').first().innerText(), /^meter-\d+ and others: the device has not registered again[^;]*\.\n/);
+  assert.match(await page.locator('.notice li').first().innerText(), /^meter-\d+ and others: the device has not registered at its destination[^;]*\.\n/);
   assert.doesNotMatch(await page.locator('main').innerText(), /Time left|berth migrate/);
   assert.match(await page.locator('.chart .scale').innerText(), /^20 members\s+0$/);
   await audit(page, 'stalled-move');

@@ -169,14 +169,15 @@ impl Reason {
             MemberPhase::Instructed if is_rollback => {
                 Self::new("queued", "the leader is restoring its enrollment")
             }
-            _ if nudges => {
-                Self::new(label, "the device has not registered again; the leader nudges it and polls DPS")
-            }
+            _ if nudges => Self::new(
+                label,
+                "the device has not registered at its destination; the leader nudges it and polls DPS",
+            ),
             _ => Self::new(
                 label,
                 &format!(
-                    "the device has not registered again, and the migration has no nudge; restart the device, wait, or \
-                     set one with `berth migrate nudge {} --method METHOD`",
+                    "the device has not registered at its destination, and the migration has no nudge; restart the \
+                     device, wait, or set one with `berth migrate nudge {} --method METHOD`",
                     number(&migration.name)
                 ),
             ),
