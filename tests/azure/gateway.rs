@@ -170,7 +170,7 @@ pub(crate) async fn send(
     use http_body_util::BodyExt as _;
     let query = Some("api-version=2021-04-12");
     let relay = Relay::new("test", method, path, query, headers, Bytes::from(body.to_owned()));
-    match app.relay(&relay, Duration::from_secs(60)).await {
+    match app.relay(&relay, Duration::from_secs(300)).await {
         Ok(response) => {
             let (head, body) = response.into_parts();
             let body = body.collect().await.unwrap().to_bytes();

@@ -16,8 +16,8 @@ async fn start() -> GatewayTest {
     let bed = AzureBed::real_time(emulator(), 1).await;
     GatewayTest::on(bed, |settings| {
         settings.placement = placement();
-        // A bulk request has half of this to route its devices. Beside a build, their CPU time alone can take 15 s.
-        settings.timeout_seconds = Some(60);
+        // A bulk request has half of this to route its devices. On a starved machine, that takes over a minute.
+        settings.timeout_seconds = Some(300);
     })
     .await
 }

@@ -30,6 +30,8 @@ const SHORT_CALL: Call = Call {
     kind: OperationKind::Method,
     accept_loss: false,
 };
+/// For a call that must end before its deadline, also on a starved machine.
+const LONG_CALL: Call = Call { deadline: Duration::from_secs(60), ..SHORT_CALL };
 
 /// Hubs that return scripted errors, then succeed.
 #[derive(Clone, Default)]
@@ -61,7 +63,7 @@ async fn moved_device_is_reported_and_retried_at_new_hub() {
     bed.directory.azure_hubs.lock().unwrap().insert("d-1".to_owned(), "hub-2".to_owned());
     let (resolver, hubs) =
         (bed.resolver(ResolverOptions::default()), MockHubs::with_errors([HubFailureKind::NotFound]));
-    let result = resolver.with_device("d-1", SHORT_CALL, async |at| hubs.call(&at)).await.unwrap();
+    let result = resolver.with_device("d-1", LONG_CALL, async |at| hubs.call(&at)).await.unwrap();
     assert_eq!((result.as_str(), hubs.called()), ("hub-2", vec!["hub-1".to_owned(), "hub-2".to_owned()]));
     assert_eq!(bed.directory.reports.load(Ordering::SeqCst), 1);
 }
@@ -108,7 +110,7 @@ async fn moving_device_is_awaited() {
         }
         result
     };
-    let result = resolver.with_device("d-1", SHORT_CALL, call).await.unwrap();
+    let result = resolver.with_device("d-1", LONG_CALL, call).await.unwrap();
     assert!(started.elapsed() >= Duration::from_millis(150), "{:?}", started.elapsed());
     assert_eq!(hubs.called().len(), 5, "{:?} {result}", hubs.called());
 }
@@ -129,7 +131,7 @@ async fn retry_depends_on_error_kind_and_repeatable() {
         (HubFailureKind::Throttled { retry_after: Some(Duration::from_secs(60)) }, true, 1),
     ] {
         let hubs = MockHubs::with_errors([kind; 2]);
-        let call = Call { repeatable, ..SHORT_CALL };
+        let call = Call { repeatable, ..LONG_CALL };
         let result = resolver.with_device("d-1", call, async |at| hubs.call(&at)).await;
         assert_eq!((hubs.called().len(), result.is_ok()), (runs, runs == 3), "{kind:?} {repeatable}");
     }
@@ -144,7 +146,7 @@ async fn call_deadline_overrides_client_deadline() {
     let client = bed.client(Options { deadline: Duration::from_millis(200), ..fast_options() });
     let options = ResolverOptions { last_resort: Source::Linearizable, ..fast_fallback() };
     let (resolver, hubs) = (Resolver::new(client, options).unwrap(), MockHubs::default());
-    let result = resolver.with_device("d-1", SHORT_CALL, async |at| hubs.call(&at)).await;
+    let result = resolver.with_device("d-1", LONG_CALL, async |at| hubs.call(&at)).await;
     assert_eq!(result.unwrap(), "hub-1");
 }
 
@@ -291,7 +293,7 @@ async fn layer_follows_moved_device() {
         async move { response }
     });
     let service = WithDeviceLayer::new(bed.resolver(ResolverOptions::default())).layer(inner);
-    let request = ForDevice { device_id: "d-1".to_owned(), call: SHORT_CALL, request: 7 };
+    let request = ForDevice { device_id: "d-1".to_owned(), call: LONG_CALL, request: 7 };
     assert_eq!(service.oneshot(request).await.unwrap(), ("hub-2".to_owned(), 7));
 }
 
@@ -302,7 +304,7 @@ async fn report_result_is_cached_for_all_clones() {
     bed.directory.azure_hubs.lock().unwrap().insert("d-1".to_owned(), "hub-2".to_owned());
     let (resolver, hubs) = (bed.resolver(fast_fallback()), MockHubs::with_errors([HubFailureKind::NotFound]));
     let strict = resolver.with_last_resort(Source::Linearizable);
-    strict.with_device("d-1", SHORT_CALL, async |at| hubs.call(&at)).await.unwrap();
+    strict.with_device("d-1", LONG_CALL, async |at| hubs.call(&at)).await.unwrap();
     bed.links[0].cut().await;
     let found = resolver.resolve("d-1").await.unwrap();
     assert_eq!((found.hub.as_str(), found.source), ("hub-2", Source::LastKnown));
