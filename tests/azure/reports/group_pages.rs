@@ -69,6 +69,8 @@ async fn old_row_does_not_undo_a_newer_reading() {
     bed.place_all(&devices, B).await;
     assert_eq!(bed.report_not_found(&devices[0]).await.finding(), ReportFinding::Changed);
     let before = bed.mapping(&devices[0]).await;
+    // A new leader does not remember the reading, so only the mapping's own time protects it.
+    let bed = bed.restart().await;
     bed.finish_sweep().await;
     assert_eq!(bed.mapping(&devices[0]).await.epoch, before.epoch, "an old row has changed the mapping");
     bed.stop().await;
