@@ -122,7 +122,13 @@ async fn slow_cluster_bootstraps_serves_and_fails_over() {
     assert_serves(&cluster, &load, &[a, b], "leader killed").await;
     cluster.spawn(leader);
     finish_and_verify(&cluster, load, "slow links", seed).await;
-    assert!((0..3).all(|node| !cluster.log(node).contains(TIMER_WARNING)));
+    // A starved machine really slows the links further. The node then warns, and names the longer round trip.
+    for log in (0..3).map(|node| cluster.log(node)) {
+        for warning in log.split(TIMER_WARNING).skip(1) {
+            let ms = warning.split(' ').find_map(|word| word.parse().ok()).unwrap();
+            assert!(Duration::from_millis(ms) >= SLOW * 3 / 2, "a round trip of {ms} ms caused the warning");
+        }
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
