@@ -85,7 +85,8 @@ class Credentials(Scenario):
                 self.assert_refused(self.app(sdk, **cases[case]), message, "Unauthorized", "Auth|send failure")
 
     def test_only_renewed_connection_outlives_token(self) -> None:
-        device, lifetime = create_device(HUB_A), 6
+        # Three apps must connect and renew in this time. Node stops renewing once its token has been refused.
+        device, lifetime = create_device(HUB_A), 25
         # Start the SDKs before the token's lifetime begins.
         for sdk in SDKS:
             self.app(sdk).send(Message(device))
