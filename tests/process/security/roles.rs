@@ -134,6 +134,15 @@ async fn commands_work_with_their_intended_role() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn viewer_previews_a_removal_and_learns_what_is_unchecked() {
+    let cluster = start(1, options(Security::Tls)).await;
+    cluster.cli_as(0, "operator").ok(&format!("device assign d1 --hub {} --status disabled", HUBS[0]));
+    let output = cluster.cli_as(0, "viewer").run("device remove --status disabled --dry-run");
+    assert_eq!(output.code, Some(0), "{}", output.err);
+    assert_contains(&(output.out + &output.err), &["1 device would be removed", "your role cannot check"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn status_shows_modes_role_files_and_insecure_callers() {
     let _expected = expect_errors(&["cannot reload the role file"]);
     let mut cluster = start(1, options(Security::Mixed)).await;

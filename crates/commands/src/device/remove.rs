@@ -82,7 +82,7 @@ pub(super) async fn run(common: &GlobalArgs, args: RemoveArgs, screen: &mut Scre
     if selection.is_over_limit() {
         return Err(too_many());
     }
-    writer::check_revoked(&client, &selection).await?;
+    writer::check_revoked(&client, &selection, screen).await?;
     let (selected, missing, dry_run) = (selection.count(), selection.missing, args.write.dry_run);
     let migrating: u64 = selection.migrating.values().sum();
     if migrating > 0 {

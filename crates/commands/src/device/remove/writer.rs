@@ -23,16 +23,28 @@ type Selected<'a> = (&'a String, &'a u64);
 
 /// Fails if Berth still needs the mapping of a revoked device. A preview would promise its removal, and a run would stop
 /// halfway.
-pub(super) async fn check_revoked(client: &Client, selection: &Selection) -> Result<(), Error> {
+pub(super) async fn check_revoked(
+    client: &Client,
+    selection: &Selection,
+    screen: &mut Screen,
+) -> Result<(), Error> {
     for chunk in selection.revoked.chunks(BATCH_DEVICES) {
         let request =
             v1::BatchRemoveRequest { device_ids: chunk.to_vec(), validate_only: true, ..Default::default() };
         let Err(error) = client.batch_remove(request).await else { continue };
+        // A viewer may preview a removal, but not validate one. Each further call would add a denial to the audit log.
+        if error.is_access_denied() {
+            screen.print_diagnostic(
+                "warning: your role cannot check whether Berth still needs the mappings of the disabled devices; \
+                 an operator's dry run does",
+            );
+            break;
+        }
         let is_needed = matches!(
             error.api_error(),
             Some(ApiError::Simple { reason: v1::ErrorReason::RiskNotAccepted, .. })
         );
-        // No other refusal is about a revocation. For example, a reader may preview a removal, but not validate one.
+        // No other refusal is about a revocation. For example, a device may have been removed since.
         if is_needed || error.is_unavailable() {
             return Err(error);
         }
