@@ -46,7 +46,7 @@ async fn batch_miss_gets_one_single_lookup() {
     let bed = ResolverBed::start(1).await;
     bed.directory.put("d-1", Some("hub-1"));
     bed.nodes[0].delay_ms.store(10, Ordering::SeqCst);
-    let resolver = bed.resolver(ResolverOptions::default());
+    let resolver = bed.patient_resolver();
     let mut callers = JoinSet::new();
     for n in 0..100 {
         let resolver = resolver.clone();

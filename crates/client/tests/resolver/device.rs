@@ -72,8 +72,7 @@ async fn moved_device_is_reported_and_retried_at_new_hub() {
 async fn missing_device_is_retried_once() {
     let bed = ResolverBed::start(1).await;
     bed.directory.put("d-1", Some("hub-1"));
-    let (resolver, hubs) =
-        (bed.resolver(ResolverOptions::default()), MockHubs::with_errors([HubFailureKind::NotFound; 50]));
+    let (resolver, hubs) = (bed.patient_resolver(), MockHubs::with_errors([HubFailureKind::NotFound; 50]));
     let failed = resolver.with_device("d-1", SHORT_CALL, async |at| hubs.call(&at)).await.unwrap_err();
     let DeviceError::Failed { failure: MockHubError(HubFailureKind::NotFound), at, again_after: Some(_) } =
         failed

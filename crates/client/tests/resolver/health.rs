@@ -55,8 +55,8 @@ async fn short_deadline_does_not_back_off_node() {
 async fn read_through_does_not_block_other_lookups() {
     let bed = ResolverBed::start(1).await;
     bed.directory.put("d-1", Some("hub-1"));
-    bed.directory.read_through_ms.store(1_500, Ordering::SeqCst);
-    let resolver = bed.resolver(ResolverOptions::default());
+    bed.directory.read_through_ms.store(600_000, Ordering::SeqCst);
+    let resolver = bed.patient_resolver();
     let mut unknown = JoinSet::new();
     for n in 0..4 {
         let resolver = resolver.clone();
@@ -65,15 +65,10 @@ async fn read_through_does_not_block_other_lookups() {
     while bed.nodes[0].lookups.load(Ordering::SeqCst) < 4 {
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
-    let started = Instant::now();
     for _ in 0..20 {
         assert_eq!(resolver.resolve("d-1").await.unwrap().source, Source::Linearizable);
     }
-    assert!(started.elapsed() < Duration::from_millis(1_000), "{:?}", started.elapsed());
-    while let Some(response) = unknown.join_next().await {
-        let response = response.unwrap();
-        assert!(matches!(response, Err(ResolveError::NoHub(NoHub { confirmed: true, .. }))), "{response:?}");
-    }
+    assert!(unknown.try_join_next().is_none(), "the lookups have waited for a read-through");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

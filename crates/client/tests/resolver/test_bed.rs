@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use berth_client::{Client, Options, Resolver, ResolverOptions, v1};
+use berth_client::{Client, Options, Resolver, ResolverOptions, Source, v1};
 use berth_core::Revision;
 use berth_proto::error::ApiError;
 use berth_proto::token::ReadToken;
@@ -459,6 +459,14 @@ impl ResolverBed {
 
     pub fn resolver(&self, options: ResolverOptions) -> Resolver {
         Resolver::new(self.client(fast_options()), options).unwrap()
+    }
+
+    /// Returns a resolver that never repeats a slow call, for tests that count calls.
+    pub fn patient_resolver(&self) -> Resolver {
+        let long = Duration::from_secs(60);
+        let options = Options { deadline: long, attempt_timeout: long, hedge_after: long, ..fast_options() };
+        let resolver = Resolver::new(self.client(options), ResolverOptions::default()).unwrap();
+        resolver.with_last_resort(Source::Linearizable)
     }
 
     pub fn calls(&self) -> u64 {

@@ -141,7 +141,8 @@ async fn restore_clears_last_known_cache() {
     bed.directory.put("d-1", Some("hub-1"));
     let client = bed.client(Options { deadline: Duration::from_secs(1), ..fast_options() });
     let resolver = Resolver::new(client.clone(), fast_fallback()).unwrap();
-    resolver.resolve("d-1").await.unwrap();
+    // A slow lookup would start a fallback read, which could fill the cache again after the restore.
+    resolver.with_last_resort(Source::Linearizable).resolve("d-1").await.unwrap();
     // The revision and the low 16 bits of the epoch stay the same, and the resolver makes no call itself.
     bed.directory.restore_epoch.store(0x6b00_0000, Ordering::SeqCst);
     client.lookup("d-1", None).await.unwrap();
