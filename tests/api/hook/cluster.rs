@@ -84,7 +84,8 @@ async fn placements_survive_leader_crash() {
         })
         .collect();
     // Crash while calls are in different states: completed, committed but unanswered, and not started.
-    while killed.directory().newest().device_count() < 8 {
+    // An election on a busy machine can fail every call, and no eighth device would ever appear.
+    while killed.directory().newest().device_count() < 8 && !calls.iter().all(|call| call.is_finished()) {
         tokio::task::yield_now().await;
     }
     let killed = killed.halt().await;
