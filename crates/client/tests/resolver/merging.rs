@@ -3,11 +3,11 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use berth_client::{ApiError, Client, Error, Options, Resolver, ResolverOptions, Source, local, v1};
+use berth_client::{ApiError, Client, Error, Resolver, local, v1};
 use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, join_all};
 
-use crate::test_bed::{ResolverBed, fast_options};
+use crate::test_bed::ResolverBed;
 
 /// No lookup times out or is hedged within this time.
 const LONG: Duration = Duration::from_secs(60);
@@ -37,11 +37,8 @@ impl Busy {
         for n in 1..=4 {
             bed.directory.put(&format!("d-{n}"), Some(&format!("hub-{n}")));
         }
-        let options = Options { deadline: LONG, attempt_timeout: LONG, hedge_after: LONG, ..fast_options() };
-        let client = bed.client(options);
-        client.lookup("d-1", None).await.unwrap();
-        let options = ResolverOptions { last_resort: Source::Linearizable, ..ResolverOptions::default() };
-        let resolver = Resolver::new(client, options).unwrap();
+        let resolver = bed.patient_resolver();
+        resolver.client().lookup("d-1", None).await.unwrap();
         bed.nodes[0].answer_and_hold();
         // These calls are not polled again, so only the watchdog can send a batch.
         let _calls = [(); 2].map(|()| begin(&resolver, path, &["x-1", "x-2"], LONG));
