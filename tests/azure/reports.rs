@@ -10,6 +10,7 @@ mod dps_fallback;
 mod group_pages;
 mod mass_moves;
 mod offline;
+mod operator_budget;
 mod read_through;
 mod repeats;
 mod retired;

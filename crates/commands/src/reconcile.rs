@@ -1,5 +1,6 @@
 //! `berth reconcile`: finds and resolves differences between the directory and Azure.
 
+mod budget;
 mod resolve;
 mod sweep;
 
@@ -7,7 +8,7 @@ use std::collections::BTreeMap;
 use std::io::IsTerminal;
 use std::time::Duration;
 
-use berth_client::v1;
+use berth_client::{Client, Error, v1};
 use berth_core::counted;
 use berth_core::reachability::Diagnosis;
 use berth_core::reconcile::DPS_LAG_MS;
@@ -17,6 +18,7 @@ use berth_json::reconcile::{AzureBudget, Drift, Reconciled};
 use clap::{Args, Subcommand};
 use serde_json::json;
 
+use self::budget::wait_for_budget;
 use crate::failure::{EXIT_DONE, EXIT_REFUSED, EXIT_UNAVAILABLE, Failure};
 use crate::options::GlobalArgs;
 use crate::screen::{Format, Screen};
@@ -184,16 +186,15 @@ async fn resume(common: &GlobalArgs, args: ResumeArgs, screen: &mut Screen) -> R
 }
 
 async fn device(common: &GlobalArgs, args: DeviceArgs, screen: &mut Screen) -> Result<u8, Failure> {
-    let request = v1::ReconcileDeviceRequest { device_id: args.id.clone() };
     let client = common.client()?;
-    let mut response = client.reconcile_device(request.clone()).await?;
+    let mut response = compare(&client, &args.id, screen).await?;
     for _ in 0..PROOF_WAITS_MAX {
         let Some(wait) = time_until_proof(&response) else { break };
         screen.print_note(
             "The hub lacks the device. Waiting for a second reading, because DPS can show a move late.",
         );
         tokio::time::sleep(wait).await;
-        response = client.reconcile_device(request.clone()).await?;
+        response = compare(&client, &args.id, screen).await?;
     }
     let document =
         Reconciled::new(&args.id, &response, observations::explain(&client, &args.id).await.as_ref());
@@ -211,6 +212,20 @@ async fn device(common: &GlobalArgs, args: DeviceArgs, screen: &mut Screen) -> R
         _ if has_hub => EXIT_DONE,
         _ => EXIT_REFUSED,
     })
+}
+
+async fn compare(
+    client: &Client,
+    id: &str,
+    screen: &mut Screen,
+) -> Result<v1::ReconcileDeviceResponse, Error> {
+    let call =
+        async || client.reconcile_device(v1::ReconcileDeviceRequest { device_id: id.to_owned() }).await;
+    let refusal_delay = |result: &Result<v1::ReconcileDeviceResponse, Error>| {
+        let refusal = result.as_ref().ok().filter(|response| response.budget_spent)?;
+        Duration::try_from(refusal.again_after.unwrap_or_default()).ok()
+    };
+    wait_for_budget(id, call, refusal_delay, screen).await
 }
 
 /// Returns the time after which a second reading can retire the device, or show that it has moved.

@@ -5147,6 +5147,9 @@ pub struct ReconcileDeviceResponse {
     /// Other drift of this device that was rechecked, such as a disabled enrollment or identities on other hubs.
     #[prost(message, repeated, tag = "8")]
     pub others: ::prost::alloc::vec::Vec<DriftRecord>,
+    /// The finding is NOT_VERIFIED because Berth's share of an Azure quota is spent. Ask again after `again_after`.
+    #[prost(bool, tag = "9")]
+    pub budget_spent: bool,
 }
 /// A device's state in either the directory or Azure.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

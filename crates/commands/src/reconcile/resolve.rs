@@ -1,7 +1,6 @@
 //! `berth reconcile resolve`: resolves the drift of one device, or of all devices of a class or a migration.
 
 use std::collections::BTreeSet;
-use std::time::Duration;
 
 use berth_client::{ApiError, Client, Error, v1};
 use berth_core::counted;
@@ -10,15 +9,12 @@ use berth_json::reconcile::{Resolved, describe_end};
 use clap::{ArgGroup, Args};
 
 use super::PAGE_SIZE;
+use super::budget::wait_for_budget;
 use crate::device::WriteArgs;
 use crate::failure::{EXIT_DONE, EXIT_REFUSED, Failure};
 use crate::options::GlobalArgs;
 use crate::screen::{Format, Screen};
 use crate::{parse, present, prompt};
-
-/// Attempts per device while the Azure budget is spent.
-const ATTEMPTS_MAX: u32 = 10;
-const RETRY_DELAY_MAX: Duration = Duration::from_secs(30);
 
 #[derive(Debug, Args)]
 #[command(
@@ -77,7 +73,7 @@ pub(super) async fn run(common: &GlobalArgs, args: ResolveArgs, screen: &mut Scr
         format!("{id}: {}, epoch {}{suffix}", describe_end(response.end()), response.epoch)
     };
     if let Some(id) = &args.id {
-        let response = client.resolve_drift(request(id)).await?;
+        let response = resolve_within_budget(&client, request(id), screen).await?;
         present::print_warnings(&response.warnings, screen);
         let document = Resolved::new(id, dry_run, &response);
         present::print_azure_warning(document.azure_warning, screen);
@@ -105,7 +101,7 @@ pub(super) async fn run(common: &GlobalArgs, args: ResolveArgs, screen: &mut Scr
         // The leader adopts such a device on the operator's word alone.
         let needs_id = resolution == v1::DriftResolution::Adopt && !offered.contains(id);
         let request = v1::ResolveDriftRequest { validate_only: dry_run || needs_id, ..request(id) };
-        match resolve_within_budget(&client, request).await {
+        match resolve_within_budget(&client, request, screen).await {
             Ok(_) if needs_id => screen.print_diagnostic(&format!(
                 "{id}: skipped, because it may be an unused copy or a group's member; if it is neither, run \
                  `berth reconcile resolve --adopt {}`",
@@ -158,19 +154,16 @@ async fn select(
     Ok(members)
 }
 
-/// These errors come before any write, so a retry needs no request ID.
+/// A refusal for lack of budget comes before the write, so a retry needs no request ID.
 async fn resolve_within_budget(
     client: &Client,
     request: v1::ResolveDriftRequest,
+    screen: &mut Screen,
 ) -> Result<v1::ResolveDriftResponse, Error> {
-    for _ in 1..ATTEMPTS_MAX {
-        let result = client.resolve_drift(request.clone()).await;
-        match result.as_ref().err().and_then(Error::api_error) {
-            Some(ApiError::BudgetSpent { retry_after, .. }) => {
-                tokio::time::sleep(RETRY_DELAY_MAX.min(*retry_after)).await
-            }
-            _ => return result,
-        }
-    }
-    client.resolve_drift(request).await
+    let call = async || client.resolve_drift(request.clone()).await;
+    let refusal_delay = |result: &Result<_, Error>| match result.as_ref().err()?.api_error()? {
+        ApiError::BudgetSpent { retry_after, .. } => Some(*retry_after),
+        _ => None,
+    };
+    wait_for_budget(&request.device_id, call, refusal_delay, screen).await
 }

@@ -2,8 +2,6 @@
 //!
 //! The drift remains until the device registers again.
 
-use std::time::Duration;
-
 use berth_core::hop::{Hop, Record};
 use berth_core::member_check::{CachedEnrollment, REVOKED, RequiredChange};
 use berth_core::reconcile::{ObservedIdentity, ObservedRegistration, VerifyTrigger};
@@ -14,7 +12,7 @@ use super::{EnrollmentUpdate, Enrollments};
 use crate::azure::api::{EnrollmentRecord, WriteMethod};
 use crate::azure::gate::Priority;
 use crate::ids::DeviceQuery;
-use crate::outcome::{FailureCause, QueryError, QueryResult, RETRY_DELAY};
+use crate::outcome::{FailureCause, QueryError, QueryResult};
 
 /// Maximum reads before the write: the enrollment and its keys.
 pub const ENFORCE_READS: u64 = 2;
@@ -27,10 +25,7 @@ pub enum Enforcement {
     UpToDate,
     /// Berth cannot make DPS assign the hub, for this reason.
     NoLever(String),
-    Deferred {
-        problem: String,
-        retry_after: Duration,
-    },
+    Deferred(QueryError),
 }
 
 impl Enrollments {
@@ -43,11 +38,9 @@ impl Enrollments {
                     Enforcement::NoLever(problem)
                 }
                 Err(QueryError { cause: FailureCause::Superseded, problem, .. }) => {
-                    Enforcement::Deferred { problem, retry_after: RETRY_DELAY }
+                    Enforcement::Deferred(QueryError::temporary(problem))
                 }
-                Err(QueryError { problem, retry_after, .. }) => {
-                    Enforcement::Deferred { problem, retry_after }
-                }
+                Err(error) => Enforcement::Deferred(error),
             }
         })
     }

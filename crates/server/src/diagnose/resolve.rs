@@ -267,9 +267,7 @@ impl Api {
                 self.resolution_response(fresh, device, DriftEnd::Enforced)
             }
             Enforcement::NoLever(problem) => Err(unresolved(device, problem)),
-            Enforcement::Deferred { problem, retry_after } => {
-                Err(ApiError::Unverified { device: device.to_string(), problem, retry_after })
-            }
+            Enforcement::Deferred(error) => Err(unverified(device, error)),
         }
     }
 

@@ -167,8 +167,9 @@ impl Api {
                 response.problem = failed_registration.or(doubt).unwrap_or_default();
                 (ReportFinding::Negative, drift)
             }
-            Finding::NotVerified { problem, .. } => {
+            Finding::NotVerified { problem, cause } => {
                 response.problem = problem;
+                response.budget_spent = matches!(cause, FailureCause::BudgetSpent { .. });
                 (ReportFinding::NotVerified, None)
             }
         };

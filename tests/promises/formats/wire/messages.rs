@@ -157,7 +157,8 @@ goldens! {
         problem: text("p"),
         again_after: Some(prost_types::Duration { seconds: 30, nanos: 0 }),
         others: Vec::new(),
-    } => "180520062a200a016410031a050a0168100322030a016f2a0308ac023204306e65313a0201023201703a02081e";
+        budget_spent: true,
+    } => "180520062a200a016410031a050a0168100322030a016f2a0308ac023204306e65313a0201023201703a02081e4801";
     list_drift_request: v1::ListDriftRequest {
         page_size: 300,
         page_token: text("d"),
