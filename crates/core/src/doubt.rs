@@ -146,15 +146,32 @@ impl HubFact {
     }
 }
 
+/// A hub at which the device has an identity or a registration that its mapping does not follow.
+#[derive(Debug, Clone, Copy)]
+pub struct Sighting {
+    /// `None` if the topology lacks the hub.
+    pub hub: Option<HubNo>,
+    /// The time of a record that names the hub.
+    pub registered: Option<Timestamp>,
+    /// That record is in another scope, and is newer than the device's own.
+    pub has_changed_scope: bool,
+}
+
+impl Sighting {
+    pub fn of_identity(hub: HubNo) -> Self {
+        Self { hub: Some(hub), registered: None, has_changed_scope: false }
+    }
+}
+
 impl Mark {
-    /// Returns the mark that another hub justifies. `registered` is the time of a record that names that hub.
+    /// Returns the mark that a sighting justifies. `fact` is from the sighting's hub.
     pub fn for_sighting(
         mapping: &Mapping,
-        hub: Option<HubNo>,
+        sighting: Sighting,
         fact: HubFact,
-        registered: Option<Timestamp>,
         now: Timestamp,
     ) -> Option<Self> {
+        let Sighting { hub, registered, has_changed_scope } = sighting;
         let last_active = match fact {
             HubFact::Has(identity) => identity.last_active.or(fact.is_connected().then_some(now)),
             _ => None,
@@ -163,7 +180,12 @@ impl Mark {
         // A move or an operator has chosen the mapped hub after the device was at the other one, which keeps a leftover.
         // An import can be of any age.
         let chosen_at = mapping.evidence.at;
+        // A move and its rollback renew that time without the device, so they must not outdate its newest registration.
+        let is_set_by_hand = mapping.evidence.source == EvidenceSource::Operator
+            && mapping.member.is_none()
+            && !mapping.is_switched();
         let is_news = mapping.evidence.source == EvidenceSource::Import
+            || (has_changed_scope && !is_set_by_hand)
             || since.seconds() > chosen_at.seconds()
             || (mapping.evidence.source.is_observer() && since > chosen_at)
             || (fact.is_connected() && now.0 >= chosen_at.0.saturating_add(CONNECTION_LAG_MS));
@@ -175,8 +197,13 @@ impl Mark {
     }
 
     /// Returns true if the mapped hub shows that it loses no write: the device is back, or the hub would refuse the write.
-    pub fn is_ended_by_mapped_hub(self, fact: HubFact, now: Timestamp) -> bool {
-        fact == HubFact::Lacks || fact.is_active_since(self.since, now)
+    pub fn is_ended_by_mapped_hub(self, mapping: &Mapping, fact: HubFact, now: Timestamp) -> bool {
+        if self.hub == mapping.hub || fact == HubFact::Lacks {
+            // A rollback would return lookups to the leftover. Until then, only use of a third hub shows anything new.
+            let may_roll_back = mapping.member.is_some() && mapping.is_switched();
+            return !may_roll_back;
+        }
+        fact.is_active_since(self.since, now)
     }
 }
 

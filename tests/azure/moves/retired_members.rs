@@ -83,6 +83,20 @@ async fn rollback_waits_for_a_retired_member_that_has_reappeared() {
 }
 
 #[tokio::test]
+async fn move_revives_no_device_that_has_returned_unseen_and_was_deleted_again() {
+    for mode in ["", "--cut-over"] {
+        let bed = with_retired_device().await;
+        bed.pass_minutes(1, 30).await;
+        bed.register_at(RETIRED, A).await;
+        bed.pass_minutes(1, 30).await;
+        bed.delete_identities(&[RETIRED.to_owned()], A).await;
+        start_move(&bed, mode).await;
+        assert_retired_at(&bed, B).await;
+        bed.stop().await;
+    }
+}
+
+#[tokio::test]
 async fn move_skips_a_missing_enrollment() {
     let bed = with_retired_device().await;
     bed.dps.delete_enrollment(&RETIRED.parse().unwrap(), &IfMatch::Any).await.unwrap();

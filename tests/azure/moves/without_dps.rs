@@ -6,7 +6,7 @@ use berth_emulator::Command;
 use berth_proto::v1::{self, DriftClass, MigrationPhase};
 
 use crate::bed::helpers::{A, B};
-use crate::bed::{AzureBed, device, ids};
+use crate::bed::{AzureBed, HUBS, device, ids};
 
 const PUMP: &str = "pump";
 
@@ -110,6 +110,28 @@ async fn member_follows_after_the_old_hub_has_shown_a_stale_connection_for_five_
 #[tokio::test]
 async fn sleeping_member_follows_its_only_enabled_identity() {
     let bed = in_handover().await;
+    disable(&bed, A).await;
+    await_hub(&bed, B).await;
+}
+
+#[tokio::test]
+async fn unused_copy_at_the_target_takes_no_member_from_a_third_hub() {
+    let bed = in_handover().await;
+    bed.create_identities(&[PUMP.to_owned()], HUBS[2]).await;
+    reconfigure(&bed, A, HUBS[2]).await;
+    disable(&bed, A).await;
+    bed.pass_minutes(3, 10).await;
+    assert_eq!(drift_after_sweep(&bed).await, [DriftClass::WrongHub]);
+    assert_eq!(bed.mapping(PUMP).await.hub, A);
+}
+
+#[tokio::test]
+async fn sleeping_member_with_a_third_copy_follows_once_it_has_used_the_target() {
+    let bed = in_handover().await;
+    bed.create_identities(&[PUMP.to_owned()], HUBS[2]).await;
+    // The connection at the source keeps the mapping there until the device sleeps.
+    bed.connect(PUMP, B).await;
+    disconnect(&bed, B).await;
     disable(&bed, A).await;
     await_hub(&bed, B).await;
 }

@@ -211,3 +211,21 @@ async fn connection_at_the_hub_of_an_old_registration_is_drift() {
     assert!(bed.are_at(&[ID.to_owned()], Some(B)));
     bed.stop().await;
 }
+
+#[tokio::test]
+async fn sweep_finds_the_first_registration_of_a_sleeper_without_a_scope() {
+    let bed = AzureBed::with_individuals(1).await;
+    bed.delete_identities(&[ID.to_owned()], A).await;
+    bed.delete_record(ID).await;
+    bed.create_identities(&[ID.to_owned()], B).await;
+    bed.berth(&format!("device remove {ID}")).await;
+    bed.berth(&format!("device assign {ID} --hub {B} --create")).await;
+    // This sweep notes that the enrollment is unused, and its row does not change afterwards.
+    bed.finish_sweep().await;
+    bed.register_at(ID, A).await;
+    bed.finish_sweep().await;
+    bed.berth(&format!("reconcile resolve {ID} --adopt")).await;
+    let mapping = bed.mapping(ID).await;
+    assert_eq!((mapping.hub.as_str(), mapping.scope.as_str()), (A, SCOPE));
+    bed.stop().await;
+}

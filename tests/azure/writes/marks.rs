@@ -190,3 +190,38 @@ async fn mark_outlasts_a_cut_over_and_its_rollback() {
     assert_eq!(doubt(&bed).await, Doubt::SeenElsewhere);
     bed.stop().await;
 }
+
+async fn cut_over(bed: &AzureBed) {
+    bed.berth(&format!("evacuate {A} --to {B} --reason test")).await;
+    bed.within(10, async || bed.are_at(&units(1), Some(B))).await;
+    bed.pass_minutes(1, 30).await;
+}
+
+async fn roll_back(bed: &AzureBed, mode: &str) {
+    bed.berth(&format!("hub update {A} --state active")).await;
+    bed.berth(&format!("migrate rollback 1 {mode}")).await;
+    bed.reach(berth_proto::v1::MigrationPhase::RolledBack).await;
+    assert!(bed.are_at(&units(1), Some(A)));
+}
+
+#[tokio::test]
+async fn other_scope_that_is_found_in_a_cut_over_holds_writes_after_the_rollback() {
+    for mode in ["--follow", "--now"] {
+        let bed = registered_elsewhere().await;
+        cut_over(&bed).await;
+        bed.finish_sweep().await;
+        roll_back(&bed, mode).await;
+        write_hub(&bed).await.unwrap_err();
+        bed.stop().await;
+    }
+}
+
+#[tokio::test]
+async fn sweep_marks_a_sleeper_that_had_changed_its_scope_before_a_rollback() {
+    let bed = registered_elsewhere().await;
+    cut_over(&bed).await;
+    roll_back(&bed, "--follow").await;
+    bed.finish_sweep().await;
+    write_hub(&bed).await.unwrap_err();
+    bed.stop().await;
+}

@@ -483,8 +483,8 @@ proptest! {
         };
         // A record outlasts its identity, so it does not show by itself that a retired device has returned.
         let has_returned = |hub: &HubNo| match identities.get(hub) {
-            None if trigger != VerifyTrigger::Poll => false,
-            None | Some(ObservedIdentity::Unknown) => registration.follows(&moving),
+            None => false,
+            Some(ObservedIdentity::Unknown) => registration.follows(&moving),
             Some(identity) => identity.status().is_some(),
         };
         let dps_hub = dps_hub.filter(|hub| !moving.is_retired() || has_returned(hub));

@@ -103,14 +103,20 @@ impl KnownDevice<'_> {
     /// The identity there decides. If that hub is unreadable, not in the topology, or offline and not the mapped one,
     /// only a registration after the retirement shows a return.
     fn has_returned_to(&self, hub: Option<&Hub>) -> Result<bool, Unread> {
+        let has_registered = self.input.registration.follows(self.mapping);
         let identity = match hub {
+            // The device may have returned unseen, and been deleted again. Even a poll reads the hub then, or a move
+            // would revive the device, and wait for it.
+            Some(hub) if has_registered && !self.topology.is_offline(hub) => {
+                *self.input.identities.get(&hub.no).ok_or(Unread::Registry(hub.no))?
+            }
             Some(hub) if self.mapping.hub == Some(hub.no) || !self.topology.is_offline(hub) => {
                 self.input.identity(hub.no)?
             }
             _ => ObservedIdentity::Unknown,
         };
         Ok(match identity {
-            ObservedIdentity::Unknown => self.input.registration.follows(self.mapping),
+            ObservedIdentity::Unknown => has_registered,
             identity => identity != ObservedIdentity::Missing,
         })
     }

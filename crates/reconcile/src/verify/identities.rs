@@ -247,6 +247,10 @@ fn may_go_on_without(topology: &Topology, hub: &Hub, case: &JudgeInput<'_>, erro
     let is_mapped = case.mapping.is_some_and(|mapping| mapping.hub == Some(hub.no));
     let is_assigned = case.registration.assigned_hub(topology, case.device) == Some(hub.no);
     let lacks_access = error.cause.is_closed_hub();
+    // An evacuation polls a retired member whose record names the failing source. It must not wait for that hub.
+    if !case.trigger.is_full_check() && error.is_from_azure {
+        return true;
+    }
     if is_mapped && is_assigned {
         // Hub credentials are optional. Without one, only DPS can confirm that a registration has completed, and the
         // device would otherwise never become `ASSIGNED`. For any other device, the failed read fails the check.

@@ -1,6 +1,6 @@
 //! Sets and ends the [`Mark`] of a device that a check has seen at another hub than its mapped one.
 
-use berth_core::doubt::{Mark, admits_no_device};
+use berth_core::doubt::{Mark, Sighting, admits_no_device};
 use berth_core::reconcile::{DriftClass, Evidence, HubFact, ObservedRegistration, Verdict};
 use berth_core::{Command, DeviceId, Epoch, HubName, HubNo, Mapping, SetMark, Timestamp, levels};
 
@@ -10,15 +10,6 @@ use crate::azure::gate::Priority;
 use crate::ids::DeviceQuery;
 use crate::node::budget::ReportRank;
 use crate::outcome::QueryResult;
-
-/// Another hub at which the device has an identity or a registration.
-#[derive(Debug, Clone, Copy)]
-pub(super) struct Sighting {
-    /// `None` if the topology lacks the hub.
-    pub(super) hub: Option<HubNo>,
-    /// The time of a record that names the hub.
-    pub(super) registered: Option<Timestamp>,
-}
 
 impl Verifier {
     /// Updates the mark after a reading of the device's own scope.
@@ -61,7 +52,7 @@ impl Verifier {
         let hub = snapshot.topology().resolve_hub(hub).map(|hub| hub.no);
         let is_named = matches!(record, ObservedRegistration::Assigned { device: named, .. } if named == device)
             && record.assigned_hub(snapshot.topology(), device) == hub;
-        Sighting { hub, registered: if is_named { record.updated() } else { None } }
+        Sighting { hub, registered: if is_named { record.updated() } else { None }, has_changed_scope: false }
     }
 
     /// Returns the time of a record that names the mapped hub.
@@ -101,14 +92,19 @@ impl Verifier {
             Some(fact) => fact,
             None => self.read_for_doubt(hub, device).await,
         };
-        // A switch explains that the device is elsewhere, and its migration decides when that doubt ends.
-        let may_mark = snapshot.has_level(levels::MARKS)
-            && snapshot.counted_unreachable_by(device.as_str(), &mapping).is_none()
-            && mapping.hub.is_some_and(|hub| evidence.hub(hub) != Some(HubFact::Lacks));
+        let is_unreachable = snapshot.counted_unreachable_by(device.as_str(), &mapping).is_some();
+        let may_take_writes = mapping.hub.is_some_and(|hub| evidence.hub(hub) != Some(HubFact::Lacks));
         let mut seen: Option<Mark> = None;
-        for &Sighting { hub, registered } in sightings {
-            if may_mark && hub != mapping.hub && !is_offline(hub) {
-                let mark = Mark::for_sighting(&mapping, hub, fact_at(hub).await, registered, now);
+        for &sighting in sightings {
+            let needs_mark = if is_unreachable {
+                // A switch explains that the device is elsewhere, and its migration decides when that doubt ends. But it
+                // reads only the device's own scope, so a rollback would return the writes to a leftover at the source.
+                sighting.has_changed_scope
+            } else {
+                may_take_writes && sighting.hub != mapping.hub
+            };
+            if needs_mark && snapshot.has_level(levels::MARKS) && !is_offline(sighting.hub) {
+                let mark = Mark::for_sighting(&mapping, sighting, fact_at(sighting.hub).await, now);
                 seen = seen.into_iter().chain(mark).max_by_key(|mark| mark.since);
             }
         }
@@ -118,14 +114,10 @@ impl Verifier {
         seen = seen.filter(|mark| confirmed <= Some(mark.since) && known < Some(mark.since));
         if seen.or(kept).is_some() {
             let mapped = fact_at(mapping.hub).await;
+            let stands = |mark: &Mark| !mark.is_ended_by_mapped_hub(&mapping, mapped, now);
             // Without a credential, Berth cannot distinguish a leftover from another tenant's device. No twin could end the mark.
-            seen = seen.filter(|mark| mapped != HubFact::Exempt && !mark.is_ended_by_mapped_hub(mapped, now));
-            // A rollback would return lookups to the leftover. Until then, only use of a third hub shows anything new.
-            let may_roll_back = mapping.member.is_some() && mapping.is_switched();
-            kept = kept.filter(|mark| match mark.hub == mapping.hub || mapped == HubFact::Lacks {
-                true => may_roll_back,
-                false => !mapped.is_active_since(mark.since, now),
-            });
+            seen = seen.filter(|mark| mapped != HubFact::Exempt && stands(mark));
+            kept = kept.filter(stands);
         }
         if let (None, Some(mark)) = (seen, kept)
             && admits_no_device(fact_at(mark.hub).await)

@@ -1,5 +1,6 @@
 //! Looks for a mapped device in the scopes that its mapping does not name.
 
+use berth_core::doubt::Sighting;
 use berth_core::reconcile::{
     DRIFT_TTL_MS, Drift, DriftSide, Evidence, HubFact, Identities, JudgeInput, ObservedRegistration,
     OtherScope, Source, Twins, Verdict, VerifyTrigger, judge_other_scope, last_assignment,
@@ -97,7 +98,9 @@ impl Verifier {
             match self.judge_candidate(snapshot.topology(), case, other, &mut evidence, priority).await? {
                 Verdict::Write(assign) => *assign,
                 Verdict::Drift(drift) => {
+                    let has_changed_scope = record.updated() > own.updated().or(Some(mapping.evidence.at));
                     let sighting = drift.theirs.hub.as_ref().map(|hub| self.sighting(device, hub, record));
+                    let sighting = sighting.map(|sighting| Sighting { has_changed_scope, ..sighting });
                     let confirmed = self.confirmed_at(device, mapping, &own);
                     Box::pin(self.update_mark(
                         (device, mapping.epoch),

@@ -1,6 +1,7 @@
 //! Checks that a normal verification omits: an identity on a foreign hub, and an enrollment that is disabled or names
 //! another hub. They update the drift list.
 
+use berth_core::doubt::Sighting;
 use berth_core::reconcile::{
     Drift, DriftClass, DriftSide, EnrollmentVerdict, Evidence, NoHubReason, ObservedRegistration, Source,
     Verdict, VerifyTrigger, judge_enrollment,
@@ -8,7 +9,6 @@ use berth_core::reconcile::{
 use berth_core::{DeviceId, Epoch, Hub, Mapping, Status};
 
 use super::Verifier;
-use super::marks::Sighting;
 use crate::azure::gate::Priority;
 use crate::ids::DeviceQuery;
 use crate::node::directory::directory_side;
@@ -47,9 +47,12 @@ impl Verifier {
         // The advice for a duplicate is to delete it, so any doubt makes the entry pending. Another scope may have
         // registered the device here since, or cannot be read. Or the identity is connected: an operator has changed the
         // device's host name, and DPS still names the old hub.
+        //
+        // An entry that is pending anyway needs the scopes too. If a sleeper has no record of its own, only theirs shows
+        // which identity it uses, and no row of an enrollment shows that it has registered.
         if let Some(mapping) = mapping
             && status.is_some()
-            && class == DriftClass::Duplicate
+            && matches!(class, DriftClass::Duplicate | DriftClass::Pending)
         {
             match self.search_other_scopes((device, mapping), hub.no, priority).await {
                 // The record may be outdated. A revoked device must use no identity.
@@ -66,7 +69,7 @@ impl Verifier {
         if let Some(mapping) = mapping {
             let mut evidence = Evidence::default();
             evidence.add_hub(hub.no, Source::Registry, fact);
-            let sighting = Sighting { hub: Some(hub.no), registered: None };
+            let sighting = Sighting::of_identity(hub.no);
             let confirmed = self.term.recorded_at(device, mapping.epoch).filter(|_| is_at_mapped_hub);
             Box::pin(self.update_mark((device, mapping.epoch), &[sighting], confirmed, &evidence)).await?;
         }

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use berth_core::doubt::Sighting;
 use berth_core::reconcile::{
     CONFIRMED_TTL_MS, DRIFT_TTL_MS, Drift, DriftClass, DriftSide, Evidence, HubFact, HubReading, Movement,
     NEGATIVE_TTL_MS, NoHubReason, Source, VerifyTrigger, expected_move, locate, locate_beside,
@@ -12,7 +13,6 @@ use berth_store::machine::Snapshot;
 use super::Verifier;
 use super::absence::membership;
 use super::check::Check;
-use super::marks::Sighting;
 use super::priority::priority_of;
 use crate::azure::gate::Priority;
 use crate::node::directory::directory_side;
@@ -88,6 +88,12 @@ impl Verifier {
         {
             let fact = self.read_confirmed_twin(destination, device, priority).await?;
             check.evidence.add_hub(no, Source::Twin, fact);
+            // The old identity is gone or disabled, but the device may have left for a third hub. Its unused copy at the
+            // destination would then take the lookups and the twin writes.
+            if locate(&check.evidence) == Some(no) && !fact.is_used_since(Some(mapping.evidence.at)) {
+                let others = topology.hubs().filter(|other| other.no != hub.no);
+                self.search_hubs(topology, device, Vec::from_iter(others), &mut check.evidence).await?;
+            }
             if locate(&check.evidence) == Some(no) {
                 return self
                     .record_move(member.migration, (device, mapping.epoch), event, trigger.evidence())
@@ -138,8 +144,7 @@ impl Verifier {
         if !is_report {
             let mut evidence = check.evidence.clone();
             let copies = evidence.twins().into_iter().filter(|(_, fact)| fact.status().is_some());
-            let sightings =
-                Vec::from_iter(copies.map(|(no, _)| Sighting { hub: Some(no), registered: None }));
+            let sightings = Vec::from_iter(copies.map(|(no, _)| Sighting::of_identity(no)));
             evidence.add_hub(hub.no, Source::Twin, presence);
             Box::pin(self.update_mark((device, mapping.epoch), &sightings, None, &evidence)).await?;
         }
