@@ -8,6 +8,7 @@ mod holds;
 mod hosts;
 mod isolation;
 mod keys;
+mod lockouts;
 mod messages;
 mod placement;
 mod queries;

@@ -388,6 +388,15 @@ impl BulkCall<'_> {
             .iter()
             .map(|(item, copies)| copies.finish(item.outcome(&result.errors), item.has_etag(), end));
         let finished: Vec<_> = fan_out(finished).collect().await;
+        for item in items {
+            if let Some(change) = item.possible_change()
+                && item.may_have_run(&result.errors)
+                // A new identity closes no way in, and a check of each would slow the creation of disabled stock.
+                && !placed.contains_key(item.device.as_str())
+            {
+                self.proxy.recheck_later(&item.device, change);
+            }
+        }
         for ((item, _), finished) in moving.iter().zip(finished) {
             let Err(error) = finished else { continue };
             result.errors.retain(|entry| !entry.as_object().is_some_and(|entry| item.is_named_in(entry)));

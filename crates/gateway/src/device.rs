@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use berth_azure::id::DeviceId;
 use berth_azure::{Relay, RelayedBody};
-use berth_client::v1::{DriftClass, MemberPhase, NegativeKind, ReconcileDeviceRequest};
+use berth_client::v1::{DriftClass, MemberPhase, NegativeKind};
 use berth_client::{
     Call, DeviceError, HubFailure as _, HubFailureKind, Moving, NoHub, ResolveError, Resolved, Resolver,
     Source,
@@ -43,8 +43,6 @@ const DEFAULT_RESPONSE_TIMEOUT_S: u64 = 30;
 const METHOD_TIMEOUT_MAX_S: u64 = 300;
 /// Maximum `Retry-After` for a device that DPS is assigning.
 const ENROLLING_RETRY_AFTER: Duration = Duration::from_secs(3);
-/// Maximum time that a response waits for the directory to learn that a device was enabled.
-const RECONCILE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Maximum concurrent hub requests when checking for an existing identity.
 const SEARCH_CONCURRENCY: usize = 16;
@@ -243,18 +241,6 @@ impl Proxy {
             return Ok(None);
         }
         self.disabled_hub(no_hub, self.is_guarded(operation), deadline).await
-    }
-
-    /// Makes the directory recheck a device that may have been enabled or created again. Its lookups would
-    /// otherwise name no hub for up to a minute.
-    pub(crate) async fn reconcile_enabled(&self, device: &DeviceId, deadline: Instant) {
-        // Save half the time for sending the hub's response.
-        let timeout = deadline.saturating_duration_since(Instant::now()) / 2;
-        let client = self.resolver.client().with_deadline(timeout.min(RECONCILE_TIMEOUT));
-        let request = ReconcileDeviceRequest { device_id: device.to_string() };
-        if let Err(error) = client.reconcile_device(request).await {
-            tracing::debug!(%device, %error, "cannot reconcile a device that may have been enabled");
-        }
     }
 }
 

@@ -45,6 +45,7 @@ mod placement;
 mod policy;
 mod probes;
 mod proxy;
+mod rechecks;
 mod refusals;
 mod route;
 mod run;

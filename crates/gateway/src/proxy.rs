@@ -23,6 +23,7 @@ use crate::metrics::Metrics;
 use crate::missed_ids::MissedIds;
 use crate::permits::HubPermit;
 use crate::placement::Creations;
+use crate::rechecks::Rechecks;
 use crate::route::Operation;
 
 /// `Retry-After` when the directory is unavailable. It outlasts an election.
@@ -45,6 +46,7 @@ pub(crate) struct Proxy {
     pub(crate) placement: Option<PlacementConfig>,
     pub(crate) creations: Creations,
     pub(crate) missed_ids: MissedIds,
+    pub(crate) rechecks: Rechecks,
     pub(crate) metrics: Arc<Metrics>,
     pub(crate) failures: LineLimit,
 }

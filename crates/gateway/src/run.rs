@@ -26,6 +26,7 @@ use crate::placement::Creations;
 use crate::policy::Authorizer;
 use crate::probes::{ProbeHandler, Readiness};
 use crate::proxy::Proxy;
+use crate::rechecks::Rechecks;
 use crate::start_error::StartError;
 
 /// The leader gives another scope's DPS a second. With no more than that, a stamp that hangs would fail the first call to
@@ -62,7 +63,7 @@ pub struct Gateway {
     messages: MessageService,
     calls: AbortOnDrop,
     probes: AbortOnDrop,
-    _background: [AbortOnDrop; 6],
+    _background: [AbortOnDrop; 7],
 }
 
 /// A task that is aborted when dropped.
@@ -161,6 +162,7 @@ impl Gateway {
         let (stop, stopped) = watch::channel(false);
         let (stop_probes, probes_stopped) = watch::channel(false);
         let limiter = CallLimiter::new(&config.limits);
+        let (rechecks, recheck_task) = Rechecks::new(resolver.client().clone());
         let proxy = Proxy {
             resolver: resolver.with_first_step(config.first_step.clone()),
             write_resolver: linearizable.with_first_step(config.first_step),
@@ -170,6 +172,7 @@ impl Gateway {
             placement: config.placement,
             creations: Creations::default(),
             missed_ids: Default::default(),
+            rechecks,
             metrics: Arc::clone(&metrics),
             failures: Default::default(),
         };
@@ -214,6 +217,7 @@ impl Gateway {
         let _background = [
             AbortOnDrop::spawn(become_ready(resolver.clone(), readiness.clone())),
             AbortOnDrop::spawn(certificates::watch_client(resolver.client())),
+            AbortOnDrop::spawn(recheck_task),
             renewal,
             keys,
             reloads,

@@ -110,6 +110,18 @@ impl BulkItem {
         }
     }
 
+    /// Like [`Self::change`], but includes an item that creates the identity only if it is missing.
+    pub(super) fn possible_change(&self) -> Option<Change> {
+        if self.may_create_device() { Change::of_update(&self.fields) } else { self.change() }
+    }
+
+    /// Returns false if the errors of this item's hub show that it has changed nothing.
+    pub(super) fn may_have_run(&self, errors: &[Value]) -> bool {
+        let is_throttled =
+            errors.iter().any(|error| self.has_error(error, HubErrorCode::ThrottlingException));
+        self.outcome(errors) != Outcome::Refused && !is_throttled
+    }
+
     pub(super) fn has_etag(&self) -> bool {
         self.mode().is_some_and(|mode| mode.to_ascii_lowercase().ends_with("ifmatchetag"))
     }

@@ -1,0 +1,132 @@
+//! The directory learns of the devices that apps disable or delete, so that no outage lets them in again.
+
+use berth_azure::IfMatch;
+use berth_client::v1::{MappingStatus, MemberPhase};
+use serde_json::{Value, json};
+
+use super::copies::set_status;
+use super::holds::{ID, impatient, reconcile};
+use super::messages::wait_until;
+use super::routing::place;
+use super::service_api::{call, create_at};
+use super::{GatewayTest, device};
+use crate::bed::helpers::{A, B};
+use crate::bed::ids;
+
+impl GatewayTest {
+    async fn await_stored(&self, id: &str, status: MappingStatus) {
+        wait_until("the mapping has the status", async || self.bed.mapping(id).await.status() == status)
+            .await;
+    }
+}
+
+/// Leaves the device settled at the target of an open handover.
+async fn after_handover(options: &str) -> GatewayTest {
+    let test = GatewayTest::with_settings(impatient).await;
+    test.add_connected("a-", A, 1).await;
+    test.bed.berth(&format!("migrate create {ID} --to {B} --automatic {options}")).await;
+    wait_until("it is redirected", async || test.bed.enrolled_hub(ID).await == B).await;
+    test.bed.run(place(ID, B)).await;
+    reconcile(&test).await;
+    let phase = async || test.bed.mapping(ID).await.r#move.unwrap().phase();
+    wait_until("it has settled", async || phase().await == MemberPhase::Settled).await;
+    test
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn evacuation_holds_a_device_that_an_app_has_disabled() {
+    let test = GatewayTest::start().await;
+    test.add_connected("a-", A, 1).await;
+    assert_eq!(set_status(&test.app, "disabled").await.0, 200);
+    test.await_stored(ID, MappingStatus::Disabled).await;
+
+    test.bed.set_outage(A, true).await;
+    test.bed.berth(&format!("evacuate {A} --to {B} --source-lost --reason outage")).await;
+    let members = async || test.bed.berth("migrate members 1 --json").await;
+    wait_until("it is held", async || members().await.contains("REVOKED")).await;
+    assert_eq!(test.bed.enrolled_hub(ID).await, A);
+    test.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn bulk_disabling_reaches_the_directory() {
+    let test = GatewayTest::start().await;
+    test.add_connected("a-", A, 3).await;
+    let item = |id| json!({ "id": id, "importMode": "update", "status": "disabled" });
+    let items: Value = ids("a-", 2).map(item).collect();
+    assert_eq!(call(&test.app, "POST /devices", items).await.0, 200);
+    for id in ids("a-", 2) {
+        test.await_stored(&id, MappingStatus::Disabled).await;
+    }
+    assert_eq!(test.bed.mapping("a-000002").await.status(), MappingStatus::Assigned);
+    test.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn disabling_succeeds_while_dps_hangs() {
+    let test = GatewayTest::with_settings(|settings| settings.timeout_seconds = Some(2)).await;
+    test.add_connected("a-", A, 1).await;
+    test.hang_dps().await;
+    assert_eq!(set_status(&test.app, "disabled").await.0, 200);
+    assert_eq!(test.bed.admitting_hubs(ID), [""; 0]);
+    test.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn device_that_is_disabled_and_enabled_at_once_stays_assigned() {
+    let test = GatewayTest::start().await;
+    test.add_connected("a-", A, 1).await;
+    for status in ["disabled", "enabled"].repeat(10) {
+        assert_eq!(set_status(&test.app, status).await.0, 200);
+    }
+    test.await_stored(ID, MappingStatus::Assigned).await;
+    test.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn deletion_after_the_restoration_closes_the_old_identity_at_an_offline_hub() {
+    let test = GatewayTest::start().await;
+    let bed = &test.bed;
+    test.add_connected("a-", A, 1).await;
+    bed.lose_first_hub("").await;
+    bed.arrive(&[ID.to_owned()]).await;
+    bed.set_outage(A, false).await;
+    bed.await_twin(ID, "RESTORED").await;
+    bed.berth("migrate complete 1").await;
+    bed.within(5, async || bed.mapping(ID).await.r#move.is_none()).await;
+
+    let reads = bed.count_calls("dps.");
+    test.app.delete_identity(&device(ID), &IfMatch::Any).await.unwrap();
+    wait_until("the leader checks it", async || bed.count_calls("dps.") > reads).await;
+    bed.within(2, async || bed.admitting_hubs(ID).is_empty()).await;
+    test.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn confirmed_member_is_disabled_and_deleted_while_its_source_is_down() {
+    let test = after_handover("").await;
+    test.bed.set_outage(A, true).await;
+    assert_eq!(set_status(&test.app, "disabled").await.0, 200);
+    test.app.delete_identity(&device(ID), &IfMatch::Any).await.unwrap();
+    assert!(test.bed.azure.identities(B).is_empty());
+    test.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn disabling_reaches_the_source_if_dps_need_not_have_removed_the_identity() {
+    let test = after_handover("--accept TWIN_NOT_CARRIED").await;
+    create_at(&test, A, ID).await;
+    assert_eq!(set_status(&test.app, "disabled").await.0, 200);
+    assert_eq!(test.bed.admitting_hubs(ID), [""; 0]);
+    test.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn disabling_in_a_rollback_names_a_source_that_is_down() {
+    let test = after_handover("").await;
+    test.bed.berth("migrate rollback 1").await;
+    test.bed.set_outage(A, true).await;
+    let (status, body) = set_status(&test.app, "disabled").await;
+    assert!(status == 503 && body.contains(A), "{status} {body}");
+    test.stop().await;
+}
