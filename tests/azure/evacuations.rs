@@ -4,6 +4,7 @@ mod beside_sweeps;
 mod costs;
 mod floods;
 mod guards;
+mod lockouts;
 mod lost_source;
 mod members;
 mod returned_hub;

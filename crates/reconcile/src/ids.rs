@@ -69,7 +69,7 @@ impl RegistrationIds {
     }
 
     /// Returns the best known registration ID of a device: stored, cached or guessed.
-    pub(crate) fn known_registration(
+    pub fn known_registration(
         &self,
         scope: ScopeNo,
         device: &DeviceId,
@@ -125,7 +125,7 @@ impl RegistrationIds {
     /// Reads a device's registration, first under `id` and then under the ID that a scan finds, if that differs.
     ///
     /// Returns the ID that was read last, with the result.
-    pub(crate) async fn read_registration(
+    pub async fn read_registration(
         &self,
         scope: &Scope,
         device: &DeviceId,

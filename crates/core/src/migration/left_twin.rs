@@ -120,7 +120,12 @@ impl LostSource<'_> {
 
     /// Values that were written after this time are newer than the lost twins.
     pub fn since(&self) -> Timestamp {
-        self.migration.history.values().next().map(|change| change.at).unwrap_or_default()
+        self.migration.first_time()
+    }
+
+    /// Returns the start of the evacuation.
+    pub fn declared_at(&self) -> Timestamp {
+        self.declared_by.first_time()
     }
 
     /// Returns the fate of a member's twin, or `None` if the device does not miss one.
@@ -195,6 +200,10 @@ impl Migrations {
 }
 
 impl Migration {
+    fn first_time(&self) -> Timestamp {
+        self.history.values().next().map(|change| change.at).unwrap_or_default()
+    }
+
     /// Returns true if this evacuation lets the leader delete the registration records of the members of `other`.
     fn frees_members_of(&self, other: &Self) -> bool {
         let was_open = !other.head.phase.is_terminal() || other.last_revision() > self.first_revision();

@@ -37,11 +37,30 @@ pub struct Census {
     pub due: Vec<(DeviceId, Epoch, Option<TwinFate>)>,
     /// The members that are back at the lost hub with their restored twins.
     pub returned: Vec<DeviceId>,
-    /// The disabled members, each with the revision of its last change.
-    pub revoked: Vec<(Revision, DeviceId, Epoch)>,
+    /// The members whose old identities must be disabled.
+    pub closed: Vec<ClosedMember>,
     /// See [`LostSource::since`].
     pub since: Timestamp,
     now_ms: u64,
+}
+
+pub struct ClosedMember {
+    pub device: DeviceId,
+    /// It is 0 without a mapping.
+    pub epoch: Epoch,
+    /// The revision of the mapping's last change.
+    pub revision: Revision,
+    pub cause: Closure,
+}
+
+/// How a member was closed. The most urgent comes first.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Closure {
+    Disabled,
+    /// It was retired or removed after its arrival, and before Berth could read its twin at the lost hub.
+    DeletedInOutage,
+    /// The same, at any other time. The hub may have been shut down since, so nothing waits for it.
+    DeletedLater,
 }
 
 /// Returns the fate of a member's twin at a lost source. `has_credential` says that this node can call a hub.
@@ -98,12 +117,60 @@ impl Census {
         let Some((source, chunk)) = source.zip(chunk) else { return Ok(()) };
         self.since = source.since();
         for (device, _) in chunk.members {
-            let Some(mapping) = snapshot.device(&device)? else { continue };
+            let mapping = snapshot.device(&device)?;
+            if let Some(cause) = self.closure(snapshot, source, &device, mapping.as_ref())?
+                // Years of retired devices must not keep a stolen one off the list.
+                && self.closed.len() < LISTED_MAX * if cause == Closure::Disabled { 2 } else { 1 }
+            {
+                let epoch = mapping.as_ref().map_or(Epoch(0), |mapping| mapping.epoch);
+                let revision = mapping.as_ref().map_or(Revision(0), |mapping| mapping.revision);
+                self.closed.push(ClosedMember { device: device.clone(), epoch, revision, cause });
+            }
+            let Some(mapping) = mapping else { continue };
             let fate =
                 twin_fate(snapshot, source, &device, Some(&mapping), |hub| credentials.contains(&hub))?;
             self.add(snapshot, source, device, &mapping, fate)?;
         }
         Ok(())
+    }
+
+    /// Returns `None` if the member may use its identity at the lost hub.
+    fn closure(
+        &self,
+        snapshot: &Snapshot,
+        source: &LostSource<'_>,
+        device: &DeviceId,
+        mapping: Option<&Mapping>,
+    ) -> Result<Option<Closure>, RowDamage> {
+        let head = &source.migration.head;
+        let mut is_retired_since = false;
+        if let Some(mapping) = mapping {
+            let is_home = mapping.hub == Some(source.hub.no);
+            // A rollback can end before the hub returns. Much later, a mapping at home says nothing about the outage.
+            let is_of_outage = mapping.revision <= head.revision
+                || source.migration.is_recent(self.now_ms, RESTORE_WITHIN_MS);
+            if is_home && !is_of_outage {
+                return Ok(None);
+            }
+            if mapping.status == Status::Disabled {
+                return Ok(mapping.hub.map(|_| Closure::Disabled));
+            }
+            // A rollback maps a retired member home without the device, so that is no return.
+            let is_gone = mapping.is_retired()
+                || (!is_home && snapshot.member_outcome(head.no, device)? == Some(MemberOutcome::Removed));
+            if !is_gone {
+                return Ok(None);
+            }
+            is_retired_since = mapping.is_retired() && !is_home && mapping.evidence.at > source.since();
+        }
+        // A member that has never arrived may still use the lost hub, as a device with a fixed host name does.
+        Ok(match snapshot.twin_mark(head.no, device)?.map(|mark| mark.fate) {
+            Some(TwinFate::Returned | TwinFate::Overwritten) => None,
+            Some(fate) if fate.is_open() => Some(Closure::DeletedInOutage),
+            Some(_) => Some(Closure::DeletedLater),
+            // An evacuation that gives up the twins stores no marks. Berth retires a switched device only after its arrival.
+            None => is_retired_since.then_some(Closure::DeletedLater),
+        })
     }
 
     fn add(
@@ -120,13 +187,6 @@ impl Census {
             self.counts.protected += 1;
         }
         if mapping.status == Status::Disabled {
-            // A rollback can end before the hub returns. Much later, a disabled mapping at home says nothing about the outage.
-            let is_of_outage = mapping.revision <= head.revision
-                || source.migration.is_recent(self.now_ms, RESTORE_WITHIN_MS);
-            let has_copy = if is_home { is_of_outage } else { mapping.hub.is_some() };
-            if has_copy && self.revoked.len() < LISTED_MAX {
-                self.revoked.push((mapping.revision, device, mapping.epoch));
-            }
             return Ok(());
         }
         let is_confirmed = snapshot.counted_unreachable_by(device.as_str(), mapping).is_none();

@@ -1,15 +1,22 @@
-//! Disables the identity that a revoked member has left at a lost hub.
+//! Disables the identity that a revoked or deleted member has left at a lost hub.
+
+use std::sync::Arc;
 
 use berth_azure::dps::ProvisioningStatus;
 use berth_azure::hub::{DeviceStatus, Identity};
-use berth_core::reconcile::{ObservedIdentity, VerifyTrigger};
+use berth_core::reconcile::{ObservedIdentity, ObservedRegistration, VerifyTrigger};
 use berth_core::{DeviceId, Epoch, Hub, Mapping, Timestamp};
 use berth_reconcile::{Closing, Leader, Priority, QueryError, QueryResult, timestamp, twin_identity};
+
+use super::census::{ClosedMember, Closure};
+
+/// The reason in the old identity of a retired or removed member.
+pub(super) const DELETED: &str = "it was deleted or removed after its evacuation";
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum OldIdentity {
     Closed,
-    /// The mapping is disabled, but the device is not revoked.
+    /// The identity belongs to a device that nobody has closed.
     Spared,
 }
 
@@ -17,36 +24,74 @@ pub(super) enum OldIdentity {
 pub(super) async fn close_old_identity(
     leader: &Leader,
     hub: &Hub,
-    device: &DeviceId,
-    epoch: Epoch,
+    member: &ClosedMember,
     since: Timestamp,
 ) -> QueryResult<OldIdentity> {
+    let ClosedMember { device, epoch, cause, .. } = member;
     let term = &leader.term;
+    let priority = if *cause == Closure::DeletedLater { Priority::Spare } else { Priority::Urgent };
     // A twin read spares the registry's small quota. A hub hides only the twin of a disabled identity.
-    match term.azure.twin(hub, device, Priority::Urgent).await {
+    match term.azure.twin(hub, device, priority).await {
         Ok(twin) if twin.as_ref().is_none_or(|twin| twin_identity(twin) == ObservedIdentity::Disabled) => {
             return Ok(OldIdentity::Closed);
         }
         Err(error) if !error.cause.is_closed_hub() => return Err(error),
         _ => {}
     }
-    // The operator may have reinstated the device since the census.
-    let current = || {
-        let mapping = term.mapping(device).ok().flatten().filter(|mapping| mapping.epoch == epoch);
-        mapping.ok_or_else(|| QueryError::temporary("its mapping has changed"))
+    // The operator may have reinstated or added the device since the census.
+    let current = || match term.mapping(device)? {
+        mapping if mapping.as_ref().map_or(Epoch(0), |mapping| mapping.epoch) == *epoch => Ok(mapping),
+        _ => Err(QueryError::temporary("its mapping has changed")),
     };
-    let mapping = current()?;
-    let is_home = mapping.hub == Some(hub.no);
-    if !is_home && has_outdated_copy(leader, device, &mapping, since).await.unwrap_or(false) {
-        return Ok(OldIdentity::Spared);
-    }
-    // An operator who reinstates a device at home enables its identity before its mapping.
-    let is_reinstated =
-        |identity: &Identity| is_home && changed_at(identity) > Some(since.max(mapping.evidence.at));
-    let is_wanted = |identity: &Identity| current().is_ok() && !is_reinstated(identity);
-    let closing = term.azure.disable_identity(hub, device, "its mapping is disabled", is_wanted).await?;
+    let closing = match current()? {
+        Some(mapping) if *cause == Closure::Disabled => {
+            let is_home = mapping.hub == Some(hub.no);
+            if !is_home && has_outdated_copy(leader, device, &mapping, since).await.unwrap_or(false) {
+                return Ok(OldIdentity::Spared);
+            }
+            // An operator who reinstates a device at home enables its identity before its mapping.
+            let is_reinstated =
+                |identity: &Identity| is_home && changed_at(identity) > Some(since.max(mapping.evidence.at));
+            let is_wanted = |identity: &Identity| current().is_ok() && !is_reinstated(identity);
+            term.azure.disable_identity(hub, device, "its mapping is disabled", is_wanted).await?
+        }
+        mapping => {
+            if has_returned(leader, hub, device, mapping.as_ref(), priority).await? {
+                return Ok(OldIdentity::Spared);
+            }
+            term.azure.disable_identity(hub, device, DELETED, |_| current().is_ok()).await?
+        }
+    };
     current()?;
     Ok(if matches!(closing, Closing::Spared(_)) { OldIdentity::Spared } else { OldIdentity::Closed })
+}
+
+/// Returns true if DPS has sent the device to `hub` again. Berth does not poll a retired or removed device, so the directory
+/// may not show that, and the identity in use would be disabled.
+async fn has_returned(
+    leader: &Leader,
+    hub: &Hub,
+    device: &DeviceId,
+    mapping: Option<&Mapping>,
+    priority: Priority,
+) -> QueryResult<bool> {
+    let topology = Arc::clone(&leader.term.directory.newest().meta().topology);
+    let own = mapping.and_then(|mapping| mapping.scope);
+    for scope in topology.scopes().filter(|scope| scope.has_dps()) {
+        let is_own = own == Some(scope.no);
+        if !is_own && !scope.linked_hubs.contains(&hub.no) {
+            continue;
+        }
+        let id = leader.ids.known_registration(scope.no, device, mapping.filter(|_| is_own));
+        let (_, record) = leader.ids.read_registration(scope, device, id.as_ref(), priority).await?;
+        if record == ObservedRegistration::Assigning {
+            return Err(QueryError::temporary("DPS is assigning the device"));
+        }
+        if record.assigned_hub(&topology, device) == Some(hub.no) {
+            return Ok(true);
+        }
+    }
+    Ok(false)
 }
 
 /// Returns true if the mapping is disabled only because a standby's copy was, before the evacuation.

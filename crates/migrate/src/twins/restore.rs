@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use berth_azure::hub::Identity;
 use berth_core::hop::OldTwin;
 use berth_core::member_check::{EnrollmentPolicy, Hindrance, TWIN_WAITS};
 use berth_core::migration::{RESTORE_WITHIN_MS, TwinFate};
@@ -13,12 +14,14 @@ use berth_core::reconcile::{
 use berth_core::{Command, DeviceId, Hub, HubNo, MarkTwins, MigrationAction, MigrationNo, MigrationStep};
 use berth_reconcile::{
     DeviceQuery, EnrollmentRecord, EpochCache, FailureCause, GroupRow, Leader, LeftTwin, Priority,
-    QueryError, QueryResult, RegistrationRecord, TwinValues, TwinWrite, has_dps, left_twin, timestamp,
-    twin_identity,
+    QueryError, QueryResult, RegistrationRecord, TwinValues, TwinWrite, has_dps, left_twin, observe_identity,
+    timestamp, twin_identity,
 };
 use parking_lot::Mutex;
 
 use super::merge::Merge;
+use super::new_identity::{close_new_identity, disable_mapping};
+use super::old_identity::DELETED;
 use crate::member::groups::{GroupSearch, Groups, agreed};
 
 /// A reported property or an app can change the twin between its read and the write.
@@ -126,13 +129,17 @@ impl Restorer {
     async fn copy(&self, query: &DeviceQuery, lost: &Hub, left: &LeftTwin) -> QueryResult<Option<TwinFate>> {
         let (azure, device) = (&self.leader.term.azure, &query.device);
         self.check_up(lost)?;
-        let Some(old) = azure.twin(lost, device, Priority::Spare).await? else {
-            // A hub may hide the twin of a disabled identity. DPS has not removed one from a hub that was down.
-            let is_hidden =
-                left.has_left && azure.identity(lost, device, Priority::Spare).await?.status().is_some();
-            return Ok(Some(if is_hidden { TwinFate::Denied } else { TwinFate::Unneeded }));
+        let old = azure.twin(lost, device, Priority::Spare).await?;
+        let (status, changed_at) = match &old {
+            Some(twin) => (twin_identity(twin), twin.status_update_time),
+            None => match self.hidden_identity(query, lost, left).await? {
+                Some(identity) => (observe_identity(&identity), identity.status_updated_time),
+                None => return Ok(Some(TwinFate::Unneeded)),
+            },
         };
-        let Some((record, setup)) = self.read_dps(query).await? else { return Ok(None) };
+        let Some((record, setup)) = self.read_dps(query).await? else {
+            return self.fate_without_record(query, lost, left).await;
+        };
         let topology = query.snapshot.topology();
         let Some(hub) = record.recorded_hub().and_then(|name| topology.resolve_hub(&name)) else {
             return Ok(None);
@@ -148,15 +155,23 @@ impl Restorer {
             return Ok(Some(TwinFate::NoAccess));
         }
         self.check_up(hub)?;
+        // A later disabling is Berth's own, or an operator's clean-up. So is one after the device had registered elsewhere.
+        let changed_at = timestamp(changed_at).unwrap_or_default();
+        if status == ObservedIdentity::Disabled && changed_at < left.declared_at.min(created) {
+            close_new_identity(&self.leader.term, query, [lost, hub], changed_at).await?;
+        }
+        let Some(old) = old else { return Ok(Some(TwinFate::Denied)) };
         let is_too_old = self.leader.term.clock.now_ms() > created.max(left.since).0 + RESTORE_WITHIN_MS;
         let old = TwinValues::of(&old);
         for _ in 0..WRITE_ATTEMPTS {
-            let twin = azure.twin(hub, device, Priority::Spare).await?;
             // Any tool can disable the device during the outage. Unless the mapping shows that, the old hub would admit it.
-            if twin.as_ref().is_none_or(|twin| twin_identity(twin) == ObservedIdentity::Disabled) {
+            let Some(twin) = azure.twin(hub, device, Priority::Spare).await? else {
                 self.leader.verifier.verify_now(VerifyTrigger::Revocation, device, query.mapping.epoch).await;
+                return self.fate_without_twin(query, lost, hub).await;
+            };
+            if twin_identity(&twin) == ObservedIdentity::Disabled {
+                disable_mapping(&self.leader.term, query, "its identity is disabled").await?;
             }
-            let Some(twin) = twin else { return self.fate_without_twin(query, hub).await };
             let current = TwinValues::of(&twin);
             let (initial, since, is_partial) = (setup.initial.as_deref(), left.since, left.is_partial);
             let merged = Merge { old: &old, current: &current, initial, since, is_partial }.run();
@@ -175,23 +190,82 @@ impl Restorer {
         Err(QueryError::permanent("its twin keeps changing"))
     }
 
-    /// A device that was deleted during the outage needs no twin, and its group must not wait for one.
-    ///
-    /// DPS deletes the identity of a moving device before it shows the new hub, so the absence must outlast that lag.
-    async fn fate_without_twin(&self, query: &DeviceQuery, hub: &Hub) -> QueryResult<Option<TwinFate>> {
-        let term = &self.leader.term;
-        let device = &query.device;
-        if term.azure.identity(hub, device, Priority::Spare).await? == ObservedIdentity::Missing {
-            let epoch = query.mapping.epoch;
-            let now_ms = term.clock.now_ms();
-            let mut missed = self.missed.lock();
-            match missed.get(device, epoch, now_ms).filter(|(no, _)| *no == hub.no) {
-                Some((_, age)) if age >= ABSENCE_MIN => return Ok(Some(TwinFate::Unneeded)),
-                Some(_) => {}
-                None => missed.put(device.clone(), epoch, hub.no, MISS_KEPT_MS, now_ms),
+    /// Returns the identity at the lost hub, which has shown no twin. A hub may hide the twin of a disabled identity.
+    async fn hidden_identity(
+        &self,
+        query: &DeviceQuery,
+        lost: &Hub,
+        left: &LeftTwin,
+    ) -> QueryResult<Option<Identity>> {
+        let azure = &self.leader.term.azure;
+        // If the hub was back in time, DPS has removed most old identities. Reading each would take a small registry hours.
+        if !left.has_left {
+            let record =
+                azure.registration_record(&query.scope, &query.registration, Priority::Spare).await?;
+            if record.is_none_or(|record| record.has_replaced_twin()) {
+                return Ok(None);
             }
         }
-        Err(QueryError::permanent(format!("{} has no twin for it", hub.name)))
+        azure.identity_with_keys(lost, &query.device, Priority::Spare).await
+    }
+
+    /// Finds a device that was deleted at its new hub along with its record.
+    async fn fate_without_record(
+        &self,
+        query: &DeviceQuery,
+        lost: &Hub,
+        left: &LeftTwin,
+    ) -> QueryResult<Option<TwinFate>> {
+        let DeviceQuery { device, mapping, snapshot, .. } = query;
+        let Some(hub) = mapping.hub.and_then(|no| snapshot.topology().hub(no)) else { return Ok(None) };
+        // A second evacuation also leaves a device without a record, and without an identity at its mapped hub.
+        let is_confirmed =
+            left.has_left && snapshot.counted_unreachable_by(device.as_str(), mapping).is_none();
+        if !is_confirmed || hub.no == lost.no || !self.leader.term.azure.has_credential(hub) {
+            return Ok(None);
+        }
+        self.check_up(hub)?;
+        if self.leader.term.azure.twin(hub, device, Priority::Spare).await?.is_some() {
+            return Ok(None);
+        }
+        self.fate_without_twin(query, lost, hub).await
+    }
+
+    /// A device that was deleted at `hub` needs no twin, and its group must not wait for one. The `lost` hub must not admit it.
+    ///
+    /// DPS deletes the identity of a moving device before it shows the new hub, so the absence must outlast that lag.
+    async fn fate_without_twin(
+        &self,
+        query: &DeviceQuery,
+        lost: &Hub,
+        hub: &Hub,
+    ) -> QueryResult<Option<TwinFate>> {
+        let DeviceQuery { device, mapping, snapshot, .. } = query;
+        let azure = &self.leader.term.azure;
+        if azure.identity(hub, device, Priority::Spare).await? != ObservedIdentity::Missing
+            || !self.has_outlasted_lag(query, hub)
+        {
+            return Err(QueryError::permanent(format!("{} has no twin for it", hub.name)));
+        }
+        // An operator can take a device home by hand, and delete its identity at the new hub. A rollback's switch shows no return.
+        let is_home = mapping.hub == Some(lost.no)
+            && snapshot.counted_unreachable_by(device.as_str(), mapping).is_none();
+        if !is_home {
+            azure.disable_identity(lost, device, DELETED, |_| true).await?;
+        }
+        Ok(Some(TwinFate::Unneeded))
+    }
+
+    /// Notes that `hub` lacks the device. Returns true if it has done so for longer than DPS can lag.
+    fn has_outlasted_lag(&self, query: &DeviceQuery, hub: &Hub) -> bool {
+        let epoch = query.mapping.epoch;
+        let now_ms = self.leader.term.clock.now_ms();
+        let mut missed = self.missed.lock();
+        if let Some((_, age)) = missed.get(&query.device, epoch, now_ms).filter(|(no, _)| *no == hub.no) {
+            return age >= ABSENCE_MIN;
+        }
+        missed.put(query.device.clone(), epoch, hub.no, MISS_KEPT_MS, now_ms);
+        false
     }
 
     /// The timeouts of a silent hub would delay the other devices.

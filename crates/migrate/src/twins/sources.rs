@@ -11,7 +11,7 @@ use berth_reconcile::{Leader, QueryResult};
 use berth_store::machine::Snapshot;
 use parking_lot::Mutex;
 
-use super::census::{Census, Counts};
+use super::census::{Census, Closure, Counts};
 use super::restore::Restorer;
 use super::tender::{ROUND_INTERVAL, Tender};
 
@@ -29,9 +29,9 @@ pub(super) struct Report {
     pub(super) counts: Counts,
     /// The last failure to restore a twin that still waits.
     pub(super) problem: Option<String>,
-    /// The revoked members whose old identities this leader has seen disabled, each at its epoch.
+    /// The closed members whose old identities this leader has seen disabled, each at its epoch.
     pub(super) closed: HashMap<DeviceId, Epoch>,
-    /// A revoked member whose old identity the hub has not disabled, with the cause.
+    /// A closed member whose old identity the hub has not disabled, with the cause.
     pub(super) refusal: Option<(DeviceId, String)>,
 }
 
@@ -70,7 +70,7 @@ impl LeftTwins {
         reports.range((no, HubNo(0))..=(no, HubNo(u32::MAX))).filter_map(finding).collect()
     }
 
-    /// Returns each hub that answers but leaves a revoked device enabled, with that device and the cause.
+    /// Returns each hub that answers but leaves a revoked or deleted device enabled, with that device and the cause.
     pub fn open_revocations(&self) -> BTreeMap<HubName, (DeviceId, String)> {
         let snapshot = self.leader.term.directory.newest();
         let reports = self.reports.lock();
@@ -129,27 +129,30 @@ impl LeftTwins {
         for source in sources {
             let no = source.migration.head.no;
             let census = Census::take(term, no, source.hub.no).await?;
-            if let Some(device) = self.unclosed(&source, &census).find(|device| devices.contains(device)) {
+            let mut revoked = self.unclosed(&source, &census, &[Closure::Disabled]);
+            if let Some(device) = revoked.find(|device| devices.contains(device)) {
                 return Ok(Some((device.clone(), source.hub.name.clone(), no)));
             }
         }
         Ok(None)
     }
 
-    /// Returns the revoked members whose old identities Berth can disable, and has not seen disabled.
+    /// Returns the members with one of the `causes` whose old identities Berth can disable, and has not seen disabled.
     fn unclosed<'a>(
         &self,
         source: &LostSource<'_>,
         census: &'a Census,
+        causes: &'a [Closure],
     ) -> impl Iterator<Item = &'a DeviceId> + use<'a> {
         let has_credential = self.leader.term.azure.has_credential(source.hub);
         let key = (source.migration.head.no, source.hub.no);
         let report = self.reports.lock().get(&key).cloned().unwrap_or_default();
         census
-            .revoked
+            .closed
             .iter()
-            .filter(move |(_, device, epoch)| has_credential && report.closed.get(device) != Some(epoch))
-            .map(|(_, device, _)| device)
+            .filter(move |member| has_credential && causes.contains(&member.cause))
+            .filter(move |member| report.closed.get(&member.device) != Some(&member.epoch))
+            .map(|member| &member.device)
     }
 
     /// Returns what Berth could no longer look after if it forgot a migration, apart from the `accepted` kinds.
@@ -165,7 +168,8 @@ impl LeftTwins {
             let hub = &source.hub.name;
             let census = Census::take(term, source.migration.head.no, source.hub.no).await?;
             let mut open = Affected::default();
-            self.unclosed(&source, &census).for_each(|device| open.add(device.as_str()));
+            self.unclosed(&source, &census, &[Closure::Disabled, Closure::DeletedInOutage])
+                .for_each(|device| open.add(device.as_str()));
             let mut counts = census.counts;
             let waiting =
                 [TwinFate::Waits, TwinFate::Denied].into_iter().filter_map(|fate| counts.fates.remove(&fate));
@@ -185,7 +189,7 @@ impl LeftTwins {
             losses.push((
                 RiskKind::Revoked,
                 open,
-                format!("Berth would not disable the identities of revoked devices at {hub}"),
+                format!("Berth would not disable the identities of revoked or deleted devices at {hub}"),
             ));
             for (kind, mut affected, text) in losses {
                 affected.advice = Some(text);

@@ -1,4 +1,4 @@
-//! The background task of one lost source. It first disables the old identities of revoked members, and then restores twins.
+//! The background task of one lost source. It first disables the old identities of closed members, and then restores twins.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,7 +8,7 @@ use berth_core::{BATCH_DEVICES_MAX, Backoff, DeviceId, Epoch, Hub, MarkTwins, Ti
 use berth_reconcile::{Leader, served_scope};
 use futures_util::{StreamExt, future, stream};
 
-use super::census::Census;
+use super::census::{Census, ClosedMember, Closure};
 use super::old_identity::{OldIdentity, close_old_identity};
 use super::rests::Rests;
 use super::sources::{LeftTwins, Report, Source};
@@ -16,6 +16,8 @@ use super::sources::{LeftTwins, Report, Source};
 pub(super) const ROUND_INTERVAL: Duration = Duration::from_secs(1);
 /// A round starts no further device after this time, so that the next revocation waits no longer.
 const ROUND_TIME_MAX: Duration = Duration::from_secs(10);
+/// The time for deleted members in a round that twins have filled. A large restoration takes hours.
+const LATER_TIME_MIN: Duration = Duration::from_secs(1);
 /// The pause between two rounds is this multiple of the time of a census, so a large evacuation costs the leader little.
 const PAUSE_FACTOR: u32 = 50;
 const BUSY_PAUSE_MAX: Duration = Duration::from_secs(15);
@@ -31,7 +33,7 @@ pub(super) struct Tender {
     source: Source,
     report: Report,
     closings: Rests,
-    /// The disabled members whose old identities were left enabled.
+    /// The closed members whose old identities were left enabled.
     spared: Vec<DeviceId>,
     restorations: Rests,
     /// The monotonic time until which the twins that a hub has refused get no attempt.
@@ -76,23 +78,23 @@ impl Tender {
 
     /// Returns true if it has run out of time.
     async fn run_round(&mut self, census: Census, hub: &Hub) -> bool {
-        let Census { counts, due, returned, mut revoked, since, .. } = census;
+        let Census { counts, due, returned, closed: mut open, since, .. } = census;
         let leader = Arc::clone(&self.twins.leader);
         let mut closed = std::mem::take(&mut self.report.closed);
         // A revocation during another outage leaves a disabled mapping unchanged, and would go unnoticed.
         if leader.health.responds(hub.no) == Some(false) {
             self.spared.drain(..).for_each(|device| _ = closed.remove(&device));
         }
-        let done = revoked.extract_if(.., |(_, device, epoch)| closed.get(device) == Some(epoch));
-        self.report.closed = done.map(|(_, device, epoch)| (device, epoch)).collect();
-        self.report.refusal = self.closings.keep(revoked.iter().map(|(_, device, _)| device));
+        let done = open.extract_if(.., |member| closed.get(&member.device) == Some(&member.epoch));
+        self.report.closed = done.map(|member| (member.device, member.epoch)).collect();
+        self.report.refusal = self.closings.keep(open.iter().map(|member| &member.device));
         let problem = self.restorations.keep(due.iter().map(|(device, ..)| device));
         self.report.problem = problem.map(|(device, problem)| format!("`{device}`: {problem}"));
         self.report.counts = counts;
         self.twins.reports.lock().insert(self.source, Arc::new(self.report.clone()));
 
         self.mark(TwinFate::Returned, returned).await;
-        if due.is_empty() && revoked.is_empty() {
+        if due.is_empty() && open.is_empty() {
             return false;
         }
         leader.health.probe_if_due(hub).await;
@@ -109,10 +111,13 @@ impl Tender {
         }
         let deadline = leader.term.clock.monotonic() + ROUND_TIME_MAX;
         // Old revocations are disabled at both hubs, so the newest go first.
-        revoked.sort_by_key(|(revision, ..)| std::cmp::Reverse(*revision));
-        let revoked = revoked.into_iter().map(|(_, device, epoch)| (device, epoch)).collect();
-        self.close(hub, revoked, since, deadline).await;
+        open.sort_by_key(|member| (member.cause, std::cmp::Reverse(member.revision)));
+        // After an election, every member that was ever retired is read again. Twins must not wait for that.
+        let later = open.split_off(open.partition_point(|member| member.cause < Closure::DeletedLater));
+        self.close(hub, open, since, deadline).await;
         self.restore(due, deadline).await;
+        let extended = deadline.max(leader.term.clock.monotonic() + LATER_TIME_MIN);
+        self.close(hub, later, since, extended).await;
         leader.term.clock.monotonic() >= deadline
     }
 
@@ -127,19 +132,18 @@ impl Tender {
     async fn close(
         &mut self,
         hub: &Hub,
-        mut revoked: Vec<(DeviceId, Epoch)>,
+        mut members: Vec<ClosedMember>,
         since: Timestamp,
         deadline: Duration,
     ) {
         let leader = &*self.twins.leader;
         let clock = &leader.term.clock;
-        revoked.retain(|(device, epoch)| self.closings.is_over(device, *epoch, clock.monotonic()));
-        let close = async |(device, epoch): (DeviceId, Epoch)| {
-            (close_old_identity(leader, hub, &device, epoch, since).await, device, epoch)
-        };
-        let in_time = stream::iter(revoked).take_while(|_| future::ready(clock.monotonic() < deadline));
+        members.retain(|member| self.closings.is_over(&member.device, member.epoch, clock.monotonic()));
+        let close =
+            async |member: ClosedMember| (close_old_identity(leader, hub, &member, since).await, member);
+        let in_time = stream::iter(members).take_while(|_| future::ready(clock.monotonic() < deadline));
         let results: Vec<_> = in_time.map(close).buffer_unordered(CONCURRENCY_MAX).collect().await;
-        for (result, device, epoch) in results {
+        for (result, ClosedMember { device, epoch, .. }) in results {
             match result {
                 Ok(identity) => {
                     self.spared.extend((identity == OldIdentity::Spared).then(|| device.clone()));

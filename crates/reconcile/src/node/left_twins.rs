@@ -11,6 +11,8 @@ pub struct LeftTwin {
     pub has_left: bool,
     /// See [`LostSource::since`].
     pub since: Timestamp,
+    /// The start of the evacuation. It is later than `since` for a member of an earlier cut-over.
+    pub declared_at: Timestamp,
     /// The migrations that have yet to store a final fate, newest first.
     pub undecided: Vec<MigrationNo>,
     /// See [`LostSource::lacks`].
@@ -39,6 +41,7 @@ pub fn left_twin(snapshot: &Snapshot, device: &DeviceId, hub: HubNo) -> Result<O
         fate: stored.unwrap_or(unmarked),
         has_left: first_away.is_some(),
         since: source.since(),
+        declared_at: source.declared_at(),
         undecided: own.iter().rev().map(|(source, _)| source.migration.head.no).collect(),
         is_partial: elsewhere.iter().any(|(no, mark)| *no < source.migration.head.no && source.lacks(*mark)),
     }))

@@ -99,8 +99,9 @@ pub(super) fn leader_conditions(problems: MoveProblems, topology: &Topology) -> 
         warning(ConditionKind::HubReturned, hub.as_str(), problem, &fix)
     });
     let revocations = problems.open_revocations.into_iter().take(HUBS_MAX).map(|(hub, (device, cause))| {
-        let problem =
-            format!("the revoked device `{device}` may still connect to its old hub {hub}: {cause}");
+        let problem = format!(
+            "device `{device}` is revoked or deleted, but may still connect to its old hub {hub}: {cause}"
+        );
         let fix = format!("run `berth doctor`, or `{}`", az::disable_identity(hub.as_str(), device.as_str()));
         warning(ConditionKind::RevocationOpen, hub.as_str(), problem, &fix)
     });
