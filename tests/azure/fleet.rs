@@ -16,6 +16,7 @@ mod ending;
 mod exemptions;
 mod guards;
 mod homecoming;
+mod lockouts;
 mod losses;
 mod moves;
 mod refusals;

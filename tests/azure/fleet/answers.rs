@@ -19,7 +19,7 @@ const PATIENT_MS: u64 = 50_000;
 
 pub struct GatewayApp {
     _gateway: Gateway,
-    client: hub::Service,
+    pub client: hub::Service,
 }
 
 impl GatewayApp {
@@ -125,11 +125,16 @@ impl Fleet {
     }
 
     async fn invoke_through_gateway(&mut self, device: Device, timeout_ms: u64) -> Answer {
+        self.start_gateway().await;
+        self.spend_budgets();
+        self.gateway.as_ref().unwrap().invoke(device.id, timeout_ms).await
+    }
+
+    pub async fn start_gateway(&mut self) -> &GatewayApp {
         if self.gateway.is_none() {
             self.gateway = Some(GatewayApp::start(&self.bed).await);
         }
-        self.spend_budgets();
-        self.gateway.as_ref().unwrap().invoke(device.id, timeout_ms).await
+        self.gateway.as_ref().unwrap()
     }
 
     /// Empties the budgets of all registries and scopes, as a burst of other calls does.

@@ -50,7 +50,14 @@ pub enum Kind {
     DpsFails,
     Restart,
     TimePasses,
+    // See `LOCKOUTS`.
+    Revoke,
+    AppDisables,
+    AppDeletes,
 }
+
+/// Each case gets up to two further steps of these kinds. [`Trait::ComesHome`] repeats the first around its outage.
+pub const LOCKOUTS: [Kind; 3] = [Kind::Revoke, Kind::AppDisables, Kind::AppDeletes];
 
 /// Every case can have these kinds, because most other steps need their effects.
 const COMMON: [Kind; 6] =
@@ -166,25 +173,31 @@ pub struct Case {
 
 /// Each case uses a random half of the kinds, so that rare kinds meet. It shrinks only by dropping parts.
 pub fn generate(seed: u64) -> impl ValueTree<Value = Case> {
-    let kinds = Kind::value_variants();
+    let kinds = &Kind::value_variants()[..Kind::Revoke as usize];
     let half = proptest::sample::subsequence(kinds, kinds.len() / 2).no_shrink();
     let fields = (any::<Index>(), 0..DEVICES, 0..HUB_COUNT, 0..1_000_usize).no_shrink();
+    let lockout = ((any::<Index>(), fields.clone()).no_shrink(), proptest::bool::weighted(0.6));
     let steps = proptest::collection::vec((fields, proptest::bool::weighted(1.0)), 8..=15);
     let traits = Trait::value_variants()
         .iter()
         .map(|name| (Just(*name), proptest::bool::weighted(name.probability())));
-    // The traits of writes are drawn last, because `.ci/break-it` relies on the other parts of its seeds.
+    // The traits of writes and the lockouts are drawn last, because `.ci/break-it` relies on the other parts of its seeds.
     let (traits, last): (Vec<_>, Vec<_>) = traits.partition(|(name, _)| name.0 < Trait::Writes);
-    let case = (steps, traits, half, last).prop_map(|(steps, mut traits, mut kinds, last)| {
+    let parts = (steps, traits, half, last, vec![lockout; 2]);
+    let case = parts.prop_map(|(steps, mut traits, mut kinds, last, lockouts)| {
         traits.extend(last);
         kinds.extend(COMMON);
-        let step = |(kind, device, hub, variant): (Index, _, _, _)| Step {
-            kind: *kind.get(&kinds),
+        let step = |kinds: &[Kind], (kind, device, hub, variant): (Index, _, _, _)| Step {
+            kind: *kind.get(kinds),
             device,
             hub,
             variant,
         };
-        Case { traits: kept(traits).collect(), steps: kept(steps).map(step).collect() }
+        let mut steps = Vec::from_iter(kept(steps).map(|fields| step(&kinds, fields)));
+        for (position, fields) in kept(lockouts) {
+            steps.insert(position.index(steps.len() + 1), step(&LOCKOUTS, fields));
+        }
+        Case { traits: kept(traits).collect(), steps }
     });
     let mut runner = TestRunner::new(Config { rng_seed: RngSeed::Fixed(seed), ..Config::default() });
     case.new_tree(&mut runner).unwrap()

@@ -58,8 +58,14 @@ pub enum Invariant {
     LostHubIsLeft,
     /// After an outage and the way home, a twin has its old values and those that were written meanwhile.
     TwinsComeHome,
-    /// A minute after a lost hub has returned, no hub admits a device that was revoked during its outage.
+    /// A device does not connect after its revocation has exited with 0. Nor does it after its lost hub has returned.
     RevocationsHold,
+    /// The mapping of a device with DPS shows that an app has disabled it through the gateway.
+    DisablingsShow,
+    /// After an outage and the way home, a disabled device connects nowhere, and a deleted one not through its old identity.
+    LockoutsHold,
+    /// The identity that a device uses is enabled, unless someone has closed that device.
+    OnlyClosedDevicesAreOut,
     /// No command ends with an internal error, no sweep or other call of the test fails, and the counters equal a recount.
     NothingFails,
 }

@@ -25,6 +25,7 @@ const TABLE: &[(Coverage, &str)] = &[
     (Step(Kind::Limit), "hub update, stamp update, UpdateHub, UpdateStamp"),
     (Step(Kind::Assign), "device assign, device move, Assign"),
     (Step(Kind::Remove), "device remove, Remove"),
+    (Step(Kind::Revoke), "device revoke, RevokeDevice"),
     (Step(Kind::Import), "import, Import, ImportAndCompare"),
     (Step(Kind::Undo), "undo, BatchAssign, BatchRemove"),
     (Step(Kind::Move), "migrate create, CreateMigration"),
@@ -61,7 +62,6 @@ const TABLE: &[(Coverage, &str)] = &[
         ListDrift, GetSweep, GetBudget, GetStamp, ListStamps, GetHub, ListHubs, GetScope, ListScopes, GetRoute,
         ListRoutes, GetCapacity, SuggestPlacement, Watch",
     ),
-    (Exempt("the ending of `Trait::ComesHome` runs it"), "device revoke, RevokeDevice"),
     (Exempt("it is `Lookup` and `Report`, and then chooses a wait"), "Follow"),
     (Exempt("it is `migrate create` and `start`, and then waits for the devices"), "migrate run"),
     (

@@ -48,6 +48,7 @@ impl Fleet {
         if self.has(Trait::ComesHome) {
             Box::pin(self.check_homecoming(has_registered)).await;
         }
+        self.check_open_devices().await;
     }
 
     /// Ends the outages and reopens offline hubs. In half of the cases, it also lifts the cordons and limits.

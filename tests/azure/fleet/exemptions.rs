@@ -90,6 +90,7 @@ fn exemptions(invariant: Invariant) -> &'static [Exemption] {
         Invariant::RetiredDevicesHaveNoHub => &[E::Astray, E::Expected, E::Unmapped],
         Invariant::OldRecordsTakeNothing => &[E::Astray, E::GuessedScope],
         Invariant::RevocationsShow => &[E::Ambiguous, E::AwaitsAdoption],
+        Invariant::DisablingsShow => &[E::Troubled, E::Misfiled, E::Ambiguous, E::AtOfflineHub],
         Invariant::TwinsSurvive => &[E::TwinGivenUp, E::ResetsTwin],
         Invariant::MigrationsEnd => &[E::Immobile, E::Misfiled, E::AtThirdHub],
         Invariant::RestartsAreAnnounced => &[E::Listed, E::ListedGroup, E::FreeChoice, E::UnrecordedScope],
@@ -102,6 +103,8 @@ fn exemptions(invariant: Invariant) -> &'static [Exemption] {
         | Invariant::WritesArrive
         | Invariant::TwinsComeHome
         | Invariant::RevocationsHold
+        | Invariant::LockoutsHold
+        | Invariant::OnlyClosedDevicesAreOut
         | Invariant::NothingRemains
         | Invariant::NothingFails => &[],
     }

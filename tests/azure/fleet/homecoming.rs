@@ -1,9 +1,10 @@
-//! Ends a case with the loss of a hub and the way home. The operator accepts no loss of twins.
+//! Ends a case with the loss of a hub and the way home. The operator accepts no loss of twins, and one device is closed.
 
 use serde_json::json;
 
 use super::case::{DEVICES, Trait};
 use super::checks::Invariant;
+use super::lockouts::Moment;
 use super::world::{Fleet, Presence};
 use crate::bed::HUBS;
 
@@ -34,10 +35,25 @@ impl Fleet {
                 .write_twin(self.devices[*index].id, lost, json!({ "kept": "old", "changed": "old" }))
                 .await;
         }
+        let closed = if members.len() > 1 { members.pop() } else { None };
+        let mut lockout = closed.map(|index| self.plan_lockout(index));
+        self.lock_out_at(Moment::BeforeOutage, &mut lockout, lost).await;
         self.leave(lost, target, &members).await;
-        let stolen = if members.len() > 1 { members.pop() } else { None };
-        self.revoke_and_return(lost, stolen).await;
+        if let Some(index) = closed {
+            self.keeps_failing(index).await;
+            self.pass(120).await;
+        }
+        self.lock_out_at(Moment::AfterArrival, &mut lockout, lost).await;
+        self.set_outage(lost, false).await;
+        self.pass(60).await;
+        self.check_lockout(lockout, lost);
+        self.lock_out_at(Moment::AfterReturn, &mut lockout, lost).await;
         self.go_home(lost, target, &members).await;
+        if let Some(index) = closed {
+            self.register(index).await;
+            self.pass(120).await;
+        }
+        self.check_lockout(lockout, lost);
         for index in members {
             self.check_twin_is_whole(index).await;
         }
@@ -55,30 +71,6 @@ impl Fleet {
             self.bed.write_twin(id, target, json!({ "changed": "new" })).await;
         }
         self.pass(120).await;
-    }
-
-    async fn revoke_and_return(&mut self, lost: &'static str, stolen: Option<usize>) {
-        let stolen = stolen.map(|index| self.devices[index].id);
-        if let Some(id) = stolen {
-            let (code, output) =
-                self.bed.try_berth_in_time(&format!("device revoke {id} --reason stolen")).await;
-            self.log(&output);
-            if code != 1 {
-                self.violate(Invariant::RevocationsHold, format!("exit code {code} while {lost} is down"));
-            }
-        }
-        self.set_outage(lost, false).await;
-        self.pass(60).await;
-        let Some(id) = stolen else { return };
-        if let Some(hub) =
-            self.bed.admitting_hubs(id).into_iter().find(|hub| *hub == lost || self.uses(id, hub))
-        {
-            self.violate(Invariant::RevocationsHold, format!("{hub} admits {id}"));
-        }
-    }
-
-    fn uses(&self, id: &str, hub: &str) -> bool {
-        self.devices.iter().any(|device| device.id == id && device.hub == Some(hub))
     }
 
     async fn go_home(&mut self, lost: &'static str, target: &'static str, members: &[usize]) {

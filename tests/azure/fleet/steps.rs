@@ -10,7 +10,7 @@ use berth_client::v1::{self, MigrationVerb as Verb};
 use berth_emulator::{Clock as _, Command};
 use serde_json::json;
 
-use super::case::{DEVICES, HUB_COUNT, Kind, Step, Trait};
+use super::case::{DEVICES, HUB_COUNT, Kind, LOCKOUTS, Step, Trait};
 use super::without_dps::PUMP;
 use super::world::{ACTOR, Device, Fleet, attestation};
 use crate::bed::{HUBS, SCOPE, device, fail};
@@ -23,6 +23,7 @@ const COMPLETE: (Verb, &str) = (Verb::Complete, "complete --stragglers 5");
 impl Fleet {
     /// Takes the steps in order. A step that fails gets a second turn at the end, when it may have an object.
     pub async fn take(mut self, steps: &[Step]) -> Self {
+        self.lockout = steps.iter().find(|step| LOCKOUTS.contains(&step.kind)).copied();
         let mut queue = VecDeque::from_iter(steps.iter().map(|step| (*step, true)));
         while let Some((original, is_first_turn)) = queue.pop_front() {
             let mut step = original;
@@ -66,6 +67,7 @@ impl Fleet {
             }
             Kind::Assign => {
                 let status = step.pick(&["", "", "--status disabled", "--status assigned"])?;
+                self.devices[step.device].was_closed |= status.ends_with("disabled");
                 self.edit(&format!("device assign {id} --hub {hub} --scope {SCOPE} --mapping-only {status}"))
                     .await
             }
@@ -126,6 +128,7 @@ impl Fleet {
             }
             Kind::EditEnrollment => self.edit_enrollment(step).await,
             Kind::Disable | Kind::Enable | Kind::Delete => self.edit_identity(step).await,
+            Kind::Revoke | Kind::AppDisables | Kind::AppDeletes => self.lock_out(step).await,
             Kind::Retire => self.retire(step).await,
             Kind::Unbox => {
                 let index =
@@ -303,6 +306,8 @@ impl Fleet {
         ])?;
         self.log(format!("another tool sets the enrollment of {id} to {}, {status:?}", HUBS[step.hub]));
         self.devices[step.device].must_stay = false;
+        self.devices[step.device].is_revoked = false;
+        self.devices[step.device].was_closed |= status == ProvisioningStatus::Disabled;
         self.devices[step.device].redirected_to = Some(HUBS[step.hub]);
         self.devices[step.device].is_astray = true;
         enrollment.provisioning_status = Some(status);
@@ -322,7 +327,7 @@ impl Fleet {
             .ok()?;
         self.log(format!("{} is retired", retired.id));
         self.ledger.note(&Event::IdentityDeleted(retired.id));
-        self.devices[step.device] = Device { is_boxed: true, twin: None, ..retired };
+        self.devices[step.device] = Device { is_boxed: true, twin: None, was_closed: true, ..retired };
         let id = RegistrationId::new(retired.id).unwrap();
         if step.pick(&[false, true])? {
             let _ = self.dps(retired).delete_registration(&id, &IfMatch::Any).await;
@@ -366,7 +371,8 @@ impl Fleet {
         if after.scope() != before.scope() {
             self.ledger.note(&Event::ScopeChanged(before.id));
         }
-        self.devices[step.device] = Device { is_in_group: false, must_stay: false, ..after };
+        self.devices[step.device] =
+            Device { is_in_group: false, must_stay: false, is_revoked: false, ..after };
         if let Some(hub) = before.hub {
             let _ = self
                 .bed
@@ -386,8 +392,11 @@ impl Fleet {
         let service = self.bed.hubs[hub].attempts(1);
         let mut identity = service.identity(&device(id)).await.ok()?;
         self.log(format!("{:?} {id} at {hub}", step.kind));
+        let edited = self.devices.iter_mut().find(|device| device.id == id)?;
+        edited.was_closed |= step.kind != Kind::Enable;
+        edited.is_revoked &= step.kind != Kind::Enable;
         if step.kind == Kind::Delete {
-            self.devices.iter_mut().find(|device| device.id == id)?.twin = None;
+            edited.twin = None;
             self.ledger.note(&Event::IdentityDeleted(id));
             return service.delete_identity(&device(id), &IfMatch::Any).await.ok();
         }

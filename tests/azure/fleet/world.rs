@@ -15,7 +15,7 @@ use berth_client::{Call, Resolver, ResolverOptions, Source, v1};
 use berth_emulator::{Clock as _, Command, Config, Time};
 
 use super::answers::GatewayApp;
-use super::case::{DEVICES, HUB_COUNT, Kind, Trait};
+use super::case::{DEVICES, HUB_COUNT, Kind, Step, Trait};
 use super::checks::Invariant;
 use super::without_dps::PUMP;
 use crate::bed::{
@@ -65,6 +65,8 @@ pub struct Fleet {
     pub astray_in: BTreeSet<(String, &'static str)>,
     /// The hub that a group without the hook names.
     pub group_hub: Option<&'static str>,
+    /// The first step of the case that closes a device.
+    pub lockout: Option<Step>,
     pub report: Report,
 }
 
@@ -90,6 +92,12 @@ pub struct Device {
     pub returned_at: Time,
     /// The hub at which another tool has enrolled it. A move there is no migration's work.
     pub redirected_to: Option<&'static str>,
+    /// Someone has disabled, deleted or revoked it, or has tried to.
+    pub was_closed: bool,
+    /// `berth device revoke` has exited with 0, and nobody has opened a way in since.
+    pub is_revoked: bool,
+    /// A revocation may have given it an enrollment, which refuses the key of its group.
+    pub may_be_blocked: bool,
     pub was_imported: bool,
     pub has_lost_record: bool,
     pub is_in_group: bool,
@@ -169,6 +177,7 @@ impl Fleet {
             judged: BTreeSet::new(),
             astray_in: BTreeSet::new(),
             group_hub: None,
+            lockout: None,
             report: Report::default(),
         };
         fleet.link_scope().await;
@@ -340,10 +349,11 @@ impl Fleet {
         let was_revoked =
             self.is_disabled(before) && self.stored_status(before).await == v1::MappingStatus::Disabled;
 
-        let operation = self.firmware(before).begin(None).await;
-        let operation =
-            operation.unwrap_or_else(|error| panic!("{}: {error}, after:\n{}", before.id, self.report));
-        let is_accepted = operation.status == dps::RegistrationStatus::Assigning;
+        let is_accepted = match self.firmware(before).begin(None).await {
+            Ok(operation) => operation.status == dps::RegistrationStatus::Assigning,
+            Err(_) if before.is_in_group && before.may_be_blocked => false,
+            Err(error) => panic!("{}: {error}, after:\n{}", before.id, self.report),
+        };
         if self.has(Trait::CallsEarly) && mapping.is_some() {
             self.check_report(self.devices[index]).await;
         }
@@ -557,6 +567,7 @@ impl Fleet {
         self.connect_all().await;
         self.check_pump();
         self.check_copies();
+        self.check_revocations();
         self.note_right_lookups().await;
     }
 
