@@ -1,7 +1,10 @@
 //! The directory learns of the devices that apps disable or delete, so that no outage lets them in again.
 
+use std::time::Duration;
+
 use berth_azure::IfMatch;
 use berth_client::v1::{MappingStatus, MemberPhase};
+use berth_emulator::Command;
 use serde_json::{Value, json};
 
 use super::copies::set_status;
@@ -73,12 +76,19 @@ async fn disabling_succeeds_while_dps_hangs() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn device_that_is_disabled_and_enabled_at_once_stays_assigned() {
+async fn disabling_that_is_stored_during_an_enabling_is_corrected() {
     let test = GatewayTest::start().await;
     test.add_connected("a-", A, 1).await;
-    for status in ["disabled", "enabled"].repeat(10) {
-        assert_eq!(set_status(&test.app, status).await.0, 200);
-    }
+    test.bed.run(Command::Latency { operation: "hub.identity.put".to_owned(), ms: 1_000 }).await;
+    let hold = test.bed.clock.hold();
+    let store = async {
+        // The gateway should have made its lookup by then. If it has not, it corrects the mapping before it answers.
+        tokio::time::sleep(Duration::from_millis(300)).await;
+        test.bed.berth(&format!("device assign {ID} --status disabled --mapping-only")).await;
+        drop(hold);
+    };
+    let ((status, _), ()) = tokio::join!(set_status(&test.app, "enabled"), store);
+    assert_eq!(status, 200);
     test.await_stored(ID, MappingStatus::Assigned).await;
     test.stop().await;
 }
