@@ -135,7 +135,7 @@ pub fn create_dps_policy(dps: &str) -> String {
 
 pub fn create_hub_policy(hub: &str) -> String {
     format!(
-        "az iot hub policy create {} --name POLICY --permissions RegistryRead ServiceConnect",
+        "az iot hub policy create {} --name POLICY --permissions RegistryRead RegistryWrite ServiceConnect",
         named("--hub-name", hub)
     )
 }

@@ -35,7 +35,7 @@ use tokio::time::{Instant, timeout_at};
 
 use crate::azure::gate::{Gate, Priority};
 use crate::azure::listing::Allocation;
-use crate::azure::rights::DPS_CALLS;
+use crate::azure::rights::{DPS_CALLS, REGISTRY_CALLS};
 use crate::node::budget::BudgetKey;
 use crate::node::config::{AzureConfig, LiveHubCredentials};
 use crate::reconciler::Reconciler;
@@ -281,7 +281,9 @@ impl Diagnosis<'_> {
         }
         let twins = (BudgetKey::HubTwins(hub.no), self.term.quotas.twin_rate(hub));
         let gate = self.term.azure.registry_gate(hub).with_rate(Some(twins));
-        self.probe_on_all_nodes(&subject, &Target::Hub(hub.name.to_string()), &gate, 1).await.checks
+        self.probe_on_all_nodes(&subject, &Target::Hub(hub.name.to_string()), &gate, REGISTRY_CALLS)
+            .await
+            .checks
     }
 
     async fn probe_on_all_nodes(

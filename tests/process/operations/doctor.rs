@@ -17,8 +17,8 @@ use crate::common::binary;
 
 const WRONG_KEY: &str = "d3Jvbmcta2V5LXdyb25nLWtleS13cm9uZy1rZXk=";
 const TOKEN: &str = "example-access-token";
-/// The only operations that may reach Azure. The deletion names a record that does not exist.
-const READS: [&str; 17] = [
+/// The only operations that may reach Azure. The deletions name a device that does not exist.
+const READS: [&str; 18] = [
     "arm.dps.list",
     "arm.hub.get",
     "arm.hub.groups",
@@ -32,6 +32,7 @@ const READS: [&str; 17] = [
     "dps.registration.delete",
     "dps.registration.get",
     "hub.configuration.list",
+    "hub.identity.delete",
     "hub.identity.get",
     "hub.query",
     "hub.statistics.devices",
@@ -336,6 +337,25 @@ async fn missing_right_to_delete_records_is_a_warning() {
     let report = Report::run(&cluster, "60s");
     report.assert("PROBLEM", &[]);
     assert!(report.with_status("WARNING").contains("MISSING_RIGHT scope 0ne00000001"));
+    assert_eq!(Report::run(&cluster, "60s").find("MISSING_RIGHT"), None);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn hub_policy_that_cannot_revoke_is_a_warning() {
+    let azure = Subscription::start_with(&["a"], WallClock::new(), |config| {
+        let rights = vec![AccessRight::RegistryRead, AccessRight::ServiceConnect];
+        config.hubs[0].policies.push(policy("watcher", Some(rights)));
+    })
+    .await;
+    azure.write_key(&hub("a"), "watcher", KEY);
+    let cluster = azure.cluster(1, "quota_factor = 10", &[]).await;
+    let report = Report::run(&cluster, "60s");
+    report.assert("PROBLEM", &[]);
+    assert!(report.with_status("WARNING").contains("MISSING_RIGHT hub a"));
+    let fix = report.find("MISSING_RIGHT").unwrap()["fix"].as_str().unwrap();
+    assert!(fix.contains("--permissions RegistryRead RegistryWrite ServiceConnect"), "{fix}");
+
+    azure.write_key(&hub("a"), "owner", KEY);
     assert_eq!(Report::run(&cluster, "60s").find("MISSING_RIGHT"), None);
 }
 

@@ -12,11 +12,14 @@ use crate::outcome::HubRefusal;
 
 /// Number of calls in [`test_dps_rights`].
 pub const DPS_CALLS: u32 = 5;
+/// Number of registry calls in [`test_hub_rights`].
+pub const REGISTRY_CALLS: u32 = 2;
 /// The ID to read. No device is expected to have it, so Azure returns no keys.
-const PROBE_ID: &str = "berth-doctor-probe";
+pub(super) const PROBE_ID: &str = "berth-doctor-probe";
 /// Number of enrollments, and of groups, to search for hub names.
 const SAMPLE_ROWS: u32 = 100;
 pub const DELETE_RIGHT: &str = "RegistrationStatusWrite";
+pub const WRITE_RIGHT: &str = "RegistryWrite";
 
 /// The results of the test reads at one service.
 #[derive(Default)]
@@ -57,6 +60,23 @@ impl Probes {
         }
         None
     }
+
+    /// Deletes a record that a read has just not found. That proves `right`, and changes nothing.
+    ///
+    /// Returns true if Azure refuses it. Few commands need such a right, so that does not count as a denial.
+    async fn refuses_deletion(
+        &mut self,
+        right: &'static str,
+        deletion: impl Future<Output = Result<(), AzureError>>,
+    ) -> bool {
+        match deletion.await {
+            Err(error) if is_denial(&error) => return true,
+            // `If-Match: *` fails for a missing record.
+            Err(AzureError::PreconditionFailed { .. }) => self.granted.push(right),
+            result => _ = self.run(right, async { result }).await,
+        }
+        false
+    }
 }
 
 pub struct DpsRights {
@@ -77,31 +97,36 @@ pub async fn test_dps_rights(
     let record = probes.run("RegistrationStatusRead", service.registration(&id)).await;
     let named_hubs = sample_hubs(&service, &mut probes).await;
     probes.run("access to enrollment keys", service.attestation(&id)).await;
-    let mut lacks_delete = false;
-    // Deleting a record that does not exist proves the right, and changes nothing.
-    if record.is_none() && probes.have_passed() {
-        match service.delete_registration(&id, &IfMatch::Any).await {
-            Err(error) if is_denial(&error) => lacks_delete = true,
-            // `If-Match: *` fails for a missing record.
-            Err(AzureError::PreconditionFailed { .. }) => probes.granted.push(DELETE_RIGHT),
-            result => _ = probes.run(DELETE_RIGHT, async { result }).await,
-        }
-    }
+    let is_absent = record.is_none() && probes.have_passed();
+    let lacks_delete = is_absent
+        && probes.refuses_deletion(DELETE_RIGHT, service.delete_registration(&id, &IfMatch::Any)).await;
     Ok(DpsRights { probes, named_hubs, lacks_delete })
 }
 
-/// Makes one registry read and one twin read. Also returns the host that was called.
+pub struct HubRights {
+    pub probes: Probes,
+    /// The host that was called.
+    pub host: HostName,
+    pub lacks_write: bool,
+}
+
 pub async fn test_hub_rights(
     client: Client,
     host: HostName,
     credential: Arc<Credential>,
-) -> Result<(Probes, HostName), id::IdError> {
+) -> Result<HubRights, id::IdError> {
     let service = hub::Service::new(client, host, credential);
     let id = id::DeviceId::new(PROBE_ID)?;
     let mut probes = Probes::default();
-    probes.run("RegistryRead", service.identity(&id)).await;
+    let identity = probes.run("RegistryRead", service.identity(&id)).await;
+    let is_absent = identity.is_none() && probes.have_passed();
+    let is_refused =
+        is_absent && probes.refuses_deletion(WRITE_RIGHT, service.delete_identity(&id, &IfMatch::Any)).await;
+    // This comes last, because its failure at a Basic hub ends the probes.
     probes.run("ServiceConnect", service.twin(&id)).await;
-    Ok((probes, service.host().clone()))
+    // The fix for another missing right grants this one too.
+    let lacks_write = is_refused && probes.denied.is_empty();
+    Ok(HubRights { probes, host: service.host().clone(), lacks_write })
 }
 
 /// Returns the hubs that the first enrollments and groups name.
@@ -127,6 +152,8 @@ async fn sample_hubs(service: &dps::Service, probes: &mut Probes) -> Vec<(String
     hosts.collect()
 }
 
-fn is_denial(error: &AzureError) -> bool {
-    matches!(error, AzureError::Unauthorized { .. }) || hub_refusal(error) == Some(HubRefusal::Denied)
+pub(super) fn is_denial(error: &AzureError) -> bool {
+    let is_refused =
+        matches!(error, AzureError::Unauthorized { .. }) || hub_refusal(error) == Some(HubRefusal::Denied);
+    is_refused && !error.is_hub_away()
 }

@@ -7,7 +7,7 @@ use berth_proto::v1::Check;
 
 use super::check::Subject;
 use crate::azure::errors::hub_refusal;
-use crate::azure::rights::{DELETE_RIGHT, Probes};
+use crate::azure::rights::{DELETE_RIGHT, Probes, WRITE_RIGHT};
 use crate::outcome::HubRefusal;
 
 /// Largest tolerated difference from Azure's clock. The `Date` header has a resolution of one second.
@@ -49,6 +49,13 @@ impl Access<'_> {
     pub fn cannot_delete_records(&self) -> Check {
         let message =
             format!("the credential lacks {DELETE_RIGHT}, which an evacuation with --source-lost needs");
+        self.subject.warning("MISSING_RIGHT", &message, &self.rights_fix())
+    }
+
+    /// Only a warning, because a fleet may want a policy that cannot write.
+    pub fn cannot_revoke(&self) -> Check {
+        let message =
+            format!("the credential lacks {WRITE_RIGHT}, so Berth cannot revoke or disconnect a device");
         self.subject.warning("MISSING_RIGHT", &message, &self.rights_fix())
     }
 

@@ -16,7 +16,7 @@ use berth_proto::v1::Check;
 
 use super::check::Subject;
 use super::explain::{Access, ServiceKind};
-use crate::azure::rights::{DpsRights, Probes, test_dps_rights, test_hub_rights};
+use crate::azure::rights::{DpsRights, HubRights, Probes, test_dps_rights, test_hub_rights};
 use crate::node::config::{AzureConfig, LiveHubCredentials};
 
 /// Longer than the timeouts for connecting and for tokens, so that the error names the cause.
@@ -110,8 +110,13 @@ impl Prober {
             Err(error) => return Ok(single(access.unusable_credential(&error))),
         };
         let (client, transport) = new_client(self.endpoints.clone().requiring_dns())?;
-        let (probes, called) = test_hub_rights(client, entry.host.clone(), credential).await?;
-        let mut result = finish(&Access { host: called.name(), ..access }, probes, &transport);
+        let HubRights { probes, host, lacks_write } =
+            test_hub_rights(client, entry.host.clone(), credential).await?;
+        let access = Access { host: host.name(), ..access };
+        let mut result = finish(&access, probes, &transport);
+        if lacks_write {
+            result.checks.push(access.cannot_revoke());
+        }
         if entry.is_default && matches!(reference, CredentialRef::Stored(_)) {
             // The usual fix replaces the file, which the other hubs need.
             for check in result.checks.iter_mut().filter(|check| check.kind == CheckKind::WrongKey) {
