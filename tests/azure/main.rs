@@ -20,6 +20,7 @@ mod journeys;
 mod ledger;
 mod moves;
 mod reports;
+mod revocations;
 #[cfg(debug_assertions)]
 #[path = "../sim/mod.rs"]
 mod sim;

@@ -27,6 +27,7 @@ berth lookup meter-17 --at 2h
 berth device assign meter-17 --hub prod-1.azure-devices.net --if-absent --label ring=2
 berth device move meter-17 --to prod-2 --reason TICKET-42
 berth device list --stamp prod-1 --label ring=2 --limit 20
+berth device revoke --ids-file stolen.csv --reason stolen --dry-run
 berth device remove --ids-file retired.txt --dry-run
 berth history meter-17
 berth watch --stamp prod-1 --after 2h

@@ -70,6 +70,14 @@ impl Progress {
         }
     }
 
+    /// Hides the bar while `print` writes its lines.
+    pub(crate) fn suspend<T>(&self, print: impl FnOnce() -> T) -> T {
+        match &self.bar {
+            Some(bar) if !self.meter.samples.is_empty() => bar.suspend(print),
+            _ => print(),
+        }
+    }
+
     /// Removes the bar.
     pub fn finish(&self) {
         if let Some(bar) = &self.bar {

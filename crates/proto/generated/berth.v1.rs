@@ -5070,9 +5070,13 @@ pub struct RevokeDeviceRequest {
     /// Reason for the revocation, 1 to 256 bytes. Required. The hubs store it too.
     #[prost(string, tag = "2")]
     pub reason: ::prost::alloc::string::String,
-    /// If true, the server only reads Azure.
+    /// If true, the server changes nothing. It tests whether each hub would allow its write.
     #[prost(bool, tag = "3")]
     pub validate_only: bool,
+    /// Optional. Send one new value, such as a UUID, with all devices of a list and their repeats. They then share one new
+    /// listing of each scope's enrollments. Without it, a listing can serve for one second for each of its pages.
+    #[prost(string, tag = "4")]
+    pub batch_id: ::prost::alloc::string::String,
 }
 /// Response for `RevokeDevice`.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -5080,7 +5084,8 @@ pub struct RevokeDeviceResponse {
     /// Header with the revision of the write.
     #[prost(message, optional, tag = "1")]
     pub header: ::core::option::Option<ResponseHeader>,
-    /// DPS, and each hub that has the device or could not be read. The device is revoked unless one is OPEN.
+    /// Each enrollment and identity of the device, and each scope or hub that could not be read. The device is revoked
+    /// unless one is OPEN.
     #[prost(message, repeated, tag = "2")]
     pub places: ::prost::alloc::vec::Vec<RevokedPlace>,
 }
@@ -5093,9 +5098,15 @@ pub struct RevokedPlace {
     /// Human-readable description of the result, with the next step.
     #[prost(string, tag = "4")]
     pub detail: ::prost::alloc::string::String,
-    /// The `az` command that closes the place, if Berth lacks a credential or a right.
+    /// The `az` or `berth` command to run, if a repeat alone would not close the place.
     #[prost(string, tag = "5")]
     pub command: ::prost::alloc::string::String,
+    /// Why the place is OPEN or UNKNOWN.
+    #[prost(enumeration = "RevocationObstacle", tag = "6")]
+    pub obstacle: i32,
+    /// Time to wait before a repeat, if the obstacle is BUDGET or LISTING. Unset means none.
+    #[prost(message, optional, tag = "7")]
+    pub retry_after: ::core::option::Option<::prost_types::Duration>,
     /// The place.
     #[prost(oneof = "revoked_place::Place", tags = "1, 2")]
     pub place: ::core::option::Option<revoked_place::Place>,
@@ -5551,6 +5562,43 @@ pub struct DriftCount {
     #[prost(uint64, tag = "2")]
     pub count: u64,
 }
+/// What has kept a revocation from closing a place.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum RevocationObstacle {
+    /// The place is closed, or the leader is older than this field.
+    Unspecified = 0,
+    /// The budget is spent, or Azure throttles. Repeat the call, with fewer at once.
+    Budget = 1,
+    /// The leader is still listing the scope's enrollments. Repeat the call.
+    Listing = 2,
+    /// Anything else, such as an outage or a missing right.
+    Other = 3,
+}
+impl RevocationObstacle {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "REVOCATION_OBSTACLE_UNSPECIFIED",
+            Self::Budget => "REVOCATION_OBSTACLE_BUDGET",
+            Self::Listing => "REVOCATION_OBSTACLE_LISTING",
+            Self::Other => "REVOCATION_OBSTACLE_OTHER",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "REVOCATION_OBSTACLE_UNSPECIFIED" => Some(Self::Unspecified),
+            "REVOCATION_OBSTACLE_BUDGET" => Some(Self::Budget),
+            "REVOCATION_OBSTACLE_LISTING" => Some(Self::Listing),
+            "REVOCATION_OBSTACLE_OTHER" => Some(Self::Other),
+            _ => None,
+        }
+    }
+}
 /// The result of a revocation at one place.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
@@ -5563,7 +5611,8 @@ pub enum RevocationState {
     Closed = 2,
     /// The place may still admit the device.
     Open = 3,
-    /// Nothing shows that the device has used this place. It could not be read, or its identity has other keys.
+    /// Nothing shows that the device has used this place. It could not be read, or its identity or enrollment has
+    /// other keys.
     Unknown = 4,
 }
 impl RevocationState {
@@ -5879,7 +5928,7 @@ pub mod reconcile_service_client {
                 .insert(GrpcMethod::new("berth.v1.ReconcileService", "ReconcileDevice"));
             self.inner.unary(req, path, codec).await
         }
-        /// Disables a device's enrollment, its identity, each copy that Berth can identify, and its mapping. A step that fails
+        /// Disables a device's enrollments, its identity, each copy that Berth can identify, and its mapping. A step that fails
         /// stops no other, and the response lists it. Allow two minutes. Fails with NOT_FOUND for an unknown device. Safe to
         /// retry.
         pub async fn revoke_device(

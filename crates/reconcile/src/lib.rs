@@ -38,7 +38,7 @@
 //! | `verify` | Compares one device with Azure and repairs its mapping |
 //! | `enrollments` | Points enrollments at hubs |
 //! | `leader` | Builds the parts above for one term |
-//! | `revoke` | Closes DPS and the hubs for one device |
+//! | `revoke` | Closes the scopes and the hubs for one device |
 //! | `sweep` | Compares all devices: daily, when a hub's count changes, and when a move empties a hub |
 //! | `reconciler` | The entry point, a follower's answers, and the background tasks |
 //! | `doctor` | Tests the credentials of all nodes, within the leader's budgets. Checks the targets of a plan. |

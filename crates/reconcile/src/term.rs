@@ -13,6 +13,7 @@ pub(crate) mod held_writes;
 pub mod hook_holds;
 pub(crate) mod listing_schedule;
 pub mod repeats;
+pub mod revocation_batches;
 mod rows;
 pub(crate) mod sweep_results;
 
@@ -37,6 +38,7 @@ use crate::term::held_writes::HeldWrites;
 use crate::term::hook_holds::HookHolds;
 use crate::term::listing_schedule::Schedule;
 use crate::term::repeats::Repeats;
+use crate::term::revocation_batches::{RevocationBatch, RevocationBatches};
 use crate::term::sweep_results::SweepResults;
 
 pub struct Term {
@@ -57,6 +59,7 @@ pub struct Term {
     /// The scopes whose DPS has called the allocation hook.
     hooked: Mutex<BTreeSet<ScopeNo>>,
     pub hook_holds: Mutex<HookHolds>,
+    revocation_batches: Mutex<RevocationBatches>,
 }
 
 impl Deref for Term {
@@ -85,6 +88,7 @@ impl Term {
             links: Mutex::default(),
             hooked: Mutex::default(),
             hook_holds: Mutex::default(),
+            revocation_batches: Mutex::default(),
         }
     }
 
@@ -104,6 +108,11 @@ impl Term {
         if enrolled.get(&scope).is_none_or(|known| known.started <= ids.started) {
             enrolled.insert(scope, Arc::new(ids));
         }
+    }
+
+    /// An empty `id` gives a batch of one call.
+    pub fn revocation_batch(&self, id: &str) -> Arc<RevocationBatch> {
+        self.revocation_batches.lock().join(id, self.clock.monotonic())
     }
 
     pub fn is_current(&self) -> bool {

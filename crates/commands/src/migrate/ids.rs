@@ -39,6 +39,10 @@ impl IdArgs {
         self.ids.first().filter(|_| self.ids.len() == 1).map(String::as_str)
     }
 
+    pub(crate) fn has_file(&self) -> bool {
+        self.ids_file.is_some()
+    }
+
     /// Returns `None` if no IDs and no file were specified. Prints a file's warnings and adds them to the JSON result.
     pub(crate) fn into_list(self, screen: &mut Screen) -> Result<Option<IdList>, Failure> {
         match self.ids_file {

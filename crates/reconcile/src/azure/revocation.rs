@@ -1,15 +1,17 @@
 //! The writes that disable an identity or an enrollment for good.
 
 use berth_azure::dps::{Attestation, IndividualEnrollment, ProvisioningStatus};
-use berth_azure::hub::{DeviceStatus, Identity};
-use berth_azure::id;
+use berth_azure::hub::{DeviceStatus, Identity, Service};
+use berth_azure::{AzureError, IfMatch, id};
 use berth_core::reconcile::ObservedIdentity;
 use berth_core::{DeviceId, Hub, RegistrationId, Scope};
 
 use super::Azure;
 use super::api::observe_identity;
+use super::errors::unless_missing;
 use super::gate::Priority;
 use super::hubs::{IdentityWrite, azure_id};
+use super::rights::{PROBE_ID, is_denial};
 use crate::outcome::{QueryError, QueryResult};
 
 /// The limit of an identity's status reason (IoT Hub, identity registry).
@@ -61,6 +63,23 @@ impl Azure {
             }
         }
         Err(QueryError::temporary("the identity keeps changing"))
+    }
+
+    /// Tests RegistryWrite as the doctor does, by deleting an identity that does not exist.
+    pub(crate) async fn refuses_registry_writes(&self, hub: &Hub) -> QueryResult<bool> {
+        let probe = DeviceId::parse(PROBE_ID).map_err(QueryError::permanent)?;
+        if self.identity_with_keys(hub, &probe, Priority::Urgent).await?.is_some() {
+            return Ok(false);
+        }
+        let id = azure_id(&probe)?;
+        let delete = |service: Service| async move {
+            match service.delete_identity(&id, &IfMatch::Any).await {
+                Err(error) if is_denial(&error) => Ok(true),
+                Err(AzureError::PreconditionFailed { .. }) => Ok(false),
+                result => unless_missing(result).map(|_| false),
+            }
+        };
+        self.registry_gate(hub).call("delete identity", Priority::Urgent, || self.at_hub(hub, delete)).await
     }
 
     /// Returns false if the enrollment has changed since its read. It must have its keys.

@@ -19,6 +19,11 @@ use crate::term::enrolled_ids::EnrolledIds;
 
 /// How long after the start of a scan callers wait for it. The scan continues without them.
 const WAIT_MAX: Duration = Duration::from_secs(3);
+/// How much longer a revocation waits, so that one call is enough for a small scope.
+const LONGER_WAIT: Duration = Duration::from_secs(12);
+/// A scope is large if its scan needs more pages than this, or more than [`SMALL_SCAN_MS`] of its budget.
+const SMALL_PAGES_MAX: u64 = 50;
+const SMALL_SCAN_MS: u64 = 5_000;
 /// Repeated scans use at most one in this many operations of the scope's budget.
 const BUDGET_DIVISOR: u64 = 10;
 /// Minimum time for which a scan counts as recent, in milliseconds per page.
@@ -35,6 +40,8 @@ pub enum ScanFreshness {
     SameSize,
     /// The budget does not allow another scan yet.
     Recent,
+    /// No completed scan is enough.
+    New,
 }
 
 impl RegistrationIds {
@@ -107,6 +114,48 @@ impl RegistrationIds {
         }
     }
 
+    pub(crate) fn start_listing(&self, scope: &Scope) {
+        self.start_scan(scope, ScanFreshness::New, None);
+    }
+
+    /// Waits for a listing that began at or after the monotonic time `since`. Returns false if it takes longer.
+    pub(crate) async fn await_listing_since(&self, scope: &Scope, since: Duration) -> QueryResult<bool> {
+        let is_listed = || self.term.enrolled(scope.no).is_some_and(|ids| ids.started >= since);
+        // The scan that runs now may have begun too early.
+        for _ in 0..2 {
+            if is_listed() {
+                return Ok(true);
+            }
+            if let Some((deadline, mut ended)) = self.start_scan(scope, ScanFreshness::New, None)
+                && self.term.clock.timeout_at(deadline + LONGER_WAIT, ended.changed()).await.is_err()
+            {
+                return Ok(false);
+            }
+            if let Some((error, _)) = self.scans.lock().get(&scope.no).and_then(|scan| scan.failed.clone()) {
+                return Err(error);
+            }
+        }
+        Ok(is_listed())
+    }
+
+    pub(crate) fn is_large(&self, scope: &Scope) -> bool {
+        self.last_pages(scope) > (SMALL_SCAN_MS / self.operation_ms(scope)).clamp(1, SMALL_PAGES_MAX)
+    }
+
+    /// Returns the time for which the budget allows no further scan.
+    pub(crate) fn recent_for(&self, scope: &Scope) -> Duration {
+        Duration::from_millis(self.last_pages(scope) * self.recent_ms_per_page(scope))
+    }
+
+    fn last_pages(&self, scope: &Scope) -> u64 {
+        let last = self.scans.lock().get(&scope.no).and_then(|scan| scan.completed);
+        last.map_or(0, |(coverage, _)| coverage.pages)
+    }
+
+    fn recent_ms_per_page(&self, scope: &Scope) -> u64 {
+        (BUDGET_DIVISOR * self.operation_ms(scope)).max(RECENT_MS_MIN)
+    }
+
     /// Starts or joins a scan. Returns `None` if none is needed, or if the last one has just failed.
     fn start_scan(
         &self,
@@ -116,12 +165,12 @@ impl RegistrationIds {
     ) -> Option<RunningScan> {
         let (now, now_ms) =
             (ScanCoverage::new(&self.term.directory.newest(), scope.no), self.term.clock.now_ms());
-        let page_ms = (BUDGET_DIVISOR * self.operation_ms(scope)).max(RECENT_MS_MIN);
+        let page_ms = self.recent_ms_per_page(scope);
         let is_enough = |(last, ended_ms): (ScanCoverage, u64)| {
             let is_fresh = now_ms.abs_diff(ended_ms) < last.pages * page_ms
                 || freshness == ScanFreshness::ThisTerm
                 || freshness == ScanFreshness::SameSize && last.devices == now.devices;
-            is_fresh && last.includes(mapping)
+            freshness != ScanFreshness::New && is_fresh && last.includes(mapping)
         };
         let backs_off =
             |(error, ended_ms): &(QueryError, u64)| now_ms.abs_diff(*ended_ms) < millis(error.retry_after);

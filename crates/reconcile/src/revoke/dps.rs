@@ -1,235 +1,265 @@
-//! The steps of a revocation in DPS. They never change a group or the enrollment of another device.
+//! Disables a device's enrollments in one scope. It never changes a group or the enrollment of another device.
 
-use std::time::Duration;
+use std::sync::Arc;
 
-use berth_core::reconcile::{CLOCK_SKEW_MARGIN_MS, DPS_LAG_MS, ObservedRegistration};
-use berth_core::{HubName, HubNo, RegistrationId, Scope};
+use berth_azure::dps::IndividualEnrollment;
+use berth_core::reconcile::{DPS_LAG_MS, ObservedRegistration};
+use berth_core::{HubName, RegistrationId, Scope};
 use berth_io::Secret;
 use berth_io::az;
 use berth_proto::v1::revoked_place::Place;
 use berth_proto::v1::{RevocationState, RevokedPlace};
 
-use super::{Revocation, needs_operator, place};
+use super::scopes::Traces;
+use super::{Revocation, failure, place};
 use crate::azure::api::EnrollmentRecord;
 use crate::azure::gate::Priority;
 use crate::azure::revocation::{WRITE_ATTEMPTS, blocking_enrollment};
-use crate::ids::scan::ScanFreshness;
-use crate::node::directory::served_scope;
 use crate::outcome::{QueryError, QueryResult};
+use crate::term::enrolled_ids::EnrolledIds;
+use crate::timestamp;
 
-/// DPS assigns a device within seconds, unless a hub throttles it.
-const ASSIGNMENT_POLLS_MAX: usize = 10;
-const POLL_INTERVAL: Duration = Duration::from_secs(2);
-
-#[derive(Default)]
-pub(super) struct DpsResult {
-    pub(super) place: RevokedPlace,
-    /// The symmetric keys of the device's enrollment. Its identities have the same.
+pub(super) struct ScopeResult<'a> {
+    pub(super) scope: &'a Scope,
+    pub(super) places: Vec<RevokedPlace>,
+    /// The symmetric keys of the device's enrollments. Its identities have the same.
     pub(super) keys: Vec<Secret>,
-    /// The device is in a scope that Berth reads.
-    pub(super) is_known: bool,
-    /// Set once DPS has answered under this ID.
-    address: Option<(Scope, RegistrationId)>,
-    /// The Unix time in milliseconds at which the revocation began.
-    began_ms: u64,
+    /// The IDs under which the device can register.
+    pub(super) registrations: Vec<RegistrationId>,
+    /// DPS had an enrollment or a registration record of the device.
+    pub(super) is_found: bool,
+    /// The Unix time in milliseconds from which DPS shows each registration that has preceded the writes.
+    pub(super) settles_at_ms: u64,
+    /// The listing that was used, if it is older than the command.
+    pub(super) old_listing: Option<Arc<EnrolledIds>>,
+    /// The IDs that were read.
+    asked: Vec<RegistrationId>,
+}
+
+/// A registration ID under which DPS admits the device's ID, or did.
+pub(super) struct WayIn {
+    /// The enrollment to write. One that overrides a group has no etag.
+    enrollment: IndividualEnrollment,
+    is_disabled: bool,
+    /// False if DPS has neither an enrollment nor a record.
+    is_found: bool,
+    /// A write without the keys would replace them.
+    keys_read: QueryResult<()>,
+    /// The hub of the last registration.
+    pub(super) hub: Option<HubName>,
+}
+
+impl WayIn {
+    pub(super) fn keys(&self) -> impl Iterator<Item = &Secret> {
+        let pair = self.enrollment.attestation.symmetric_key.iter();
+        pair.flat_map(|keys| [&keys.primary, &keys.secondary]).flatten()
+    }
+
+    fn describe(&self, id: &RegistrationId) -> String {
+        if self.enrollment.etag.is_some() {
+            return format!("the enrollment `{id}`");
+        }
+        format!("`{id}` with an enrollment of its own, which overrides any group")
+    }
+
+    fn command(&self, scope: &Scope, id: &RegistrationId) -> String {
+        if self.enrollment.etag.is_some() {
+            return az::disable_enrollment(&scope.service_host, id.as_str());
+        }
+        az::block_registration(&scope.service_host, id.as_str())
+    }
 }
 
 impl Revocation<'_> {
-    pub(super) async fn close_dps(&self) -> DpsResult {
-        let mut result = DpsResult { began_ms: self.leader.term.clock.now_ms(), ..DpsResult::default() };
-        let scope = match self.find_scope().await {
-            Ok(Some(scope)) => scope,
-            unknown => {
-                let (state, detail) = match unknown {
-                    Err(error) => {
-                        (RevocationState::Unknown, format!("the device has no scope, and {}", error.problem))
-                    }
-                    _ if self.mapping.scope.is_some() => (
-                        RevocationState::Open,
-                        "its scope has no DPS host; disable its enrollment yourself, or set --service-host with \
-                         `berth scope update` and repeat the command"
-                            .to_owned(),
-                    ),
-                    _ => (RevocationState::Closed, "the device has no scope that Berth reads".to_owned()),
-                };
-                return DpsResult { place: place(Place::Scope(String::new()), state, detail), ..result };
-            }
+    /// Without `traces`, this is the device's own scope, and each enrollment with its ID is the device's.
+    pub(super) async fn close_scope<'s>(&self, scope: &'s Scope, traces: Option<&Traces>) -> ScopeResult<'s> {
+        let mut result = ScopeResult {
+            scope,
+            places: Vec::new(),
+            keys: Vec::new(),
+            registrations: Vec::new(),
+            is_found: false,
+            settles_at_ms: 0,
+            old_listing: None,
+            asked: Vec::new(),
         };
-        result.is_known = true;
-        let name = Place::Scope(scope.name.to_string());
-        let id = self.leader.ids.known_registration(scope.no, self.device, Some(self.mapping));
-        // Until DPS answers, the device may be a member of a group, and then has no enrollment to disable.
-        let mut command = id.map(|id| {
-            let disable = az::disable_enrollment(&scope.service_host, id.as_str());
-            format!("{disable} || {}", az::block_registration(&scope.service_host, id.as_str()))
-        });
-        result.place = match self.disable(&scope, &mut result, &mut command).await {
-            Ok((state, detail)) => place(name, state, detail),
-            Err(error) => RevokedPlace {
-                command: command.filter(|_| needs_operator(&error)).unwrap_or_default(),
-                ..place(name, RevocationState::Open, error.problem)
-            },
-        };
+        if let Err(error) = self.close_enrollments(&mut result, traces).await {
+            // Until DPS answers, the device may be a member of a group, and then has no enrollment to disable.
+            let command = result.asked.last().filter(|_| self.is_mapped_to(scope)).map(|id| {
+                let disable = az::disable_enrollment(&scope.service_host, id.as_str());
+                format!("{disable} || {}", az::block_registration(&scope.service_host, id.as_str()))
+            });
+            let state = self.state_if_unread(scope, traces);
+            result.places.push(failure(in_scope(scope), state, &error, command.unwrap_or_default()));
+        }
         result
     }
 
-    /// An imported device has no scope until a sweep finds it, and would otherwise register again at another hub.
-    async fn find_scope(&self) -> QueryResult<Option<Scope>> {
-        let snapshot = self.leader.term.directory.newest();
-        if self.mapping.scope.is_some() {
-            return Ok(served_scope(&snapshot, self.mapping).ok().cloned());
-        }
-        let topology = snapshot.topology();
-        let Some(hub) = self.mapping.hub else { return Ok(None) };
-        for scope in topology.scopes().filter(|scope| scope.has_dps() && scope.linked_hubs.contains(&hub)) {
-            let guess = self.device.as_registration();
-            let (_, state) = self
-                .leader
-                .ids
-                .read_registration(scope, self.device, guess.as_ref(), Priority::Urgent)
-                .await?;
-            let assigned = state.assigned_hub(topology, self.device);
-            if assigned.is_some_and(|assigned| scope.linked_hubs.contains(&assigned)) {
-                return Ok(Some(scope.clone()));
+    /// Fails at the first read that DPS does not answer.
+    async fn close_enrollments(
+        &self,
+        result: &mut ScopeResult<'_>,
+        traces: Option<&Traces>,
+    ) -> QueryResult<()> {
+        let scope = result.scope;
+        let known = self.leader.ids.known_registration(scope.no, self.device, Some(self.mapping));
+        // A group admits a device under its device ID, also if the mapping has the ID of a unit that it has replaced.
+        let likely = Vec::from_iter(known.into_iter().chain(self.device.as_registration()).filter(is_legal));
+        // These come first, because a listing can take minutes.
+        self.close_unasked(result, &likely, traces).await?;
+        let Some(listing) = self.listing(result, traces).await else { return Ok(()) };
+        self.close_unasked(result, &listing.aliases(self.device), traces).await?;
+
+        // A group's member has no record if it has never registered, or if an evacuation has deleted it. A mistyped ID
+        // looks the same, so only the scope that the mapping names gets an enrollment.
+        if self.is_mapped_to(scope) && !result.is_found {
+            for id in &likely {
+                if !contains(&result.registrations, id) {
+                    self.close_registration(result, id, traces, true).await?;
+                }
             }
         }
-        Ok(None)
+        Ok(())
     }
 
-    /// Keeps `command` at the `az` command that would do the next write.
-    async fn disable(
+    async fn close_unasked(
         &self,
-        scope: &Scope,
-        result: &mut DpsResult,
-        command: &mut Option<String>,
-    ) -> QueryResult<(RevocationState, String)> {
-        let azure = &self.leader.term.azure;
+        result: &mut ScopeResult<'_>,
+        ids: &[RegistrationId],
+        traces: Option<&Traces>,
+    ) -> QueryResult<()> {
+        for id in ids {
+            if contains(&result.asked, id) {
+                continue;
+            }
+            result.asked.push(id.clone());
+            // The hook has seen the device register under this ID, so its revocation need not wait for a listing.
+            let is_confirmed = self.is_mapped_to(result.scope)
+                && !self.mapping.registration_is_guess()
+                && self.mapping.registration.resolve(self.device).is_some_and(|own| own.same_as(id.as_str()));
+            let may_block = is_confirmed && id.same_as(self.device.as_str());
+            self.close_registration(result, id, traces, may_block).await?;
+        }
+        Ok(())
+    }
+
+    /// With `may_block`, an ID that DPS does not know gets a disabled enrollment.
+    async fn close_registration(
+        &self,
+        result: &mut ScopeResult<'_>,
+        id: &RegistrationId,
+        traces: Option<&Traces>,
+        may_block: bool,
+    ) -> QueryResult<()> {
+        let scope = result.scope;
         for _ in 0..WRITE_ATTEMPTS {
-            let (id, record) = self.find_enrollment(scope).await?;
-            result.address = Some((scope.clone(), id.clone()));
-            let (enrollment, detail) = match record {
-                Some(mut record) => {
-                    *command = Some(az::disable_enrollment(&scope.service_host, id.as_str()));
-                    let keys_read = azure.add_keys(scope, &mut record, Priority::Urgent).await;
-                    let body =
-                        record.body.ok_or_else(|| QueryError::permanent("DPS returned no enrollment"))?;
-                    let keys = body
-                        .attestation
-                        .symmetric_key
-                        .iter()
-                        .flat_map(|keys| [&keys.primary, &keys.secondary]);
-                    result.keys = keys.flatten().cloned().collect();
-                    if record.state == ObservedRegistration::Disabled {
-                        return Ok((
-                            RevocationState::Closed,
-                            format!("the enrollment `{id}` is already disabled"),
-                        ));
-                    }
-                    keys_read?;
-                    (*body, self.disabled(&format!("the enrollment `{id}`")))
+            let Some(way) = self.read_way(scope, id).await? else { return Ok(()) };
+            if !way.is_found && !may_block {
+                return Ok(());
+            }
+            if let Some(state) = traces.and_then(|traces| self.state_if_namesake(scope, &way, traces)) {
+                if !way.is_disabled {
+                    // Without its keys, Berth cannot tell whose it is.
+                    way.keys_read.clone()?;
+                    let detail = format!(
+                        "`{id}` registers with the same device ID, but has no key that Berth knows as the device's; disable it if it is the device's"
+                    );
+                    let command = way.command(scope, id);
+                    result.places.push(RevokedPlace { command, ..place(in_scope(scope), state, detail) });
                 }
-                None => {
-                    *command = Some(az::block_registration(&scope.service_host, id.as_str()));
-                    let detail = self.disabled(&format!(
-                        "`{id}` with an enrollment of its own, which overrides any group"
-                    ));
-                    (blocking_enrollment(&id, self.device)?, detail)
-                }
-            };
-            if self.is_dry_run || azure.disable_enrollment(scope, enrollment).await? {
-                return Ok((RevocationState::Disabled, detail));
+                return Ok(());
+            }
+            if self.disable(result, id, way).await {
+                return Ok(());
             }
         }
-        Err(QueryError::temporary("the enrollment keeps changing"))
+        let detail = format!("the enrollment `{id}` keeps changing");
+        result.places.push(place(in_scope(scope), RevocationState::Open, detail));
+        Ok(())
     }
 
-    /// Returns the device's registration ID, and its individual enrollment if it has one.
-    async fn find_enrollment(
-        &self,
-        scope: &Scope,
-    ) -> QueryResult<(RegistrationId, Option<EnrollmentRecord>)> {
-        let (ids, term) = (&self.leader.ids, &self.leader.term);
-        let mut id = ids.known_registration(scope.no, self.device, Some(self.mapping));
-        for is_scanned in [false, true] {
-            if is_scanned {
-                id = ids.find_registration(scope, self.device, ScanFreshness::Recent).await?;
-            }
-            let Some(id) = id.clone() else { continue };
-            match term.azure.enrollment(scope, &id, Priority::Urgent).await? {
-                Some(record) if record.belongs_to(self.device) => return Ok((id, Some(record))),
-                Some(_) => continue,
-                None => {}
-            }
-            let is_own = match term.azure.registration_record(scope, &id, Priority::Urgent).await? {
-                Some(record) => record.belongs_to(self.device),
-                // An evacuation deletes records. A device that no enrollment names can register only through a group,
-                // and so under its device ID.
-                None => {
-                    !self.mapping.registration_is_guess() || (is_scanned && term.enrolled(scope.no).is_some())
-                }
-            };
-            if is_own {
-                return Ok((id, None));
-            }
+    /// Returns false if the enrollment has changed since its read.
+    async fn disable(&self, result: &mut ScopeResult<'_>, id: &RegistrationId, way: WayIn) -> bool {
+        let scope = result.scope;
+        let term = &self.leader.term;
+        result.is_found |= way.is_found;
+        result.keys.extend(way.keys().cloned());
+        if !contains(&result.registrations, id) {
+            result.registrations.push(id.clone());
         }
-        Err(QueryError::temporary(
-            "DPS does not confirm the device's registration ID; set it with `berth device assign ID --registration-id ID`",
-        ))
-    }
-
-    /// Returns the hub that DPS names after its last assignment. The flag is true if that may have overlapped the revocation.
-    pub(super) async fn settled_hub(&self, result: &mut DpsResult) -> Option<(HubNo, bool)> {
-        let (scope, id) = result.address.as_ref()?;
-        let has_written = result.place.state() == RevocationState::Disabled && !self.is_dry_run;
-        match self.await_assignment(scope, id, has_written).await {
-            Ok(assigned) => {
-                let (name, updated_ms) = assigned?;
-                let hub = self.leader.term.directory.newest().topology().resolve_hub(&name).map(|hub| hub.no);
-                if hub.is_none() {
-                    result.place.set_state(RevocationState::Open);
-                    result.place.detail +=
-                        &format!(", but DPS has assigned the device to {name}, which is not in the topology");
-                    result.place.command = az::disable_identity(name.as_str(), self.device.as_str());
-                }
-                Some((hub?, updated_ms.saturating_add(CLOCK_SKEW_MARGIN_MS) >= result.began_ms))
+        if way.is_disabled {
+            // A call that was interrupted may have disabled it a moment ago, and has then missed a registration.
+            let changed_ms = timestamp(way.enrollment.last_updated_date_time_utc).map_or(0, |at| at.0);
+            let settles_at_ms = changed_ms.min(term.clock.now_ms()) + DPS_LAG_MS;
+            result.settles_at_ms = result.settles_at_ms.max(settles_at_ms);
+            let detail = format!("the enrollment `{id}` is already disabled");
+            result.places.push(place(in_scope(scope), RevocationState::Closed, detail));
+            return true;
+        }
+        let detail = self.disabled(&way.describe(id));
+        let command = way.command(scope, id);
+        let written = match way.keys_read {
+            Ok(()) if self.is_dry_run => Ok(true),
+            Ok(()) => term.azure.disable_enrollment(scope, way.enrollment).await,
+            Err(error) => Err(error),
+        };
+        match written {
+            Ok(false) => return false,
+            Ok(true) => {
+                result.settles_at_ms = term.clock.now_ms() + DPS_LAG_MS;
+                result.places.push(place(in_scope(scope), RevocationState::Disabled, detail));
             }
             Err(error) => {
-                if result.place.state() != RevocationState::Open {
-                    result.place.set_state(RevocationState::Open);
-                    result.place.detail +=
-                        &format!(", but cannot confirm the device's hub: {}", error.problem);
-                }
-                None
+                result.places.push(failure(in_scope(scope), RevocationState::Open, &error, command))
             }
         }
+        true
     }
 
-    /// Returns the hub of the registration record, and the Unix time of its last assignment in milliseconds.
-    async fn await_assignment(
-        &self,
-        scope: &Scope,
-        id: &RegistrationId,
-        has_written: bool,
-    ) -> QueryResult<Option<(HubName, u64)>> {
+    /// Returns `None` if the registration ID belongs to another device.
+    async fn read_way(&self, scope: &Scope, id: &RegistrationId) -> QueryResult<Option<WayIn>> {
         let azure = &self.leader.term.azure;
-        if has_written {
-            azure.sleep(Duration::from_millis(DPS_LAG_MS)).await?;
-        }
-        for _ in 0..ASSIGNMENT_POLLS_MAX {
-            let Some(record) = azure.registration_record(scope, id, Priority::Urgent).await? else {
+        // If DPS names no device, the registration ID is the device ID. In its own scope, the mapping knows better.
+        let is_plausible = self.is_mapped_to(scope) || id.same_as(self.device.as_str());
+        let Some(mut record) = azure.enrollment(scope, id, Priority::Urgent).await? else {
+            let record = azure.registration_record(scope, id, Priority::Urgent).await?;
+            if !is_plausible || record.as_ref().is_some_and(|record| !record.belongs_to(self.device)) {
                 return Ok(None);
-            };
-            let updated_ms = match record.state {
-                ObservedRegistration::Assigning => {
-                    azure.sleep(POLL_INTERVAL).await?;
-                    continue;
-                }
-                ObservedRegistration::Assigned { updated: Some(at), .. } => at.0,
-                // A refused registration can follow a successful one, and hide its time.
-                _ => u64::MAX,
-            };
-            return Ok(record.recorded_hub().map(|hub| (hub, updated_ms)));
+            }
+            return Ok(Some(WayIn {
+                enrollment: blocking_enrollment(id, self.device)?,
+                is_disabled: false,
+                is_found: record.is_some(),
+                keys_read: Ok(()),
+                hub: record.and_then(|record| record.recorded_hub()),
+            }));
+        };
+        if !(self.is_named_by(&record) || (is_plausible && record.belongs_to(self.device))) {
+            return Ok(None);
         }
-        Err(QueryError::temporary("DPS is still assigning it"))
+        let keys_read = azure.add_keys(scope, &mut record, Priority::Urgent).await;
+        let hub = record.recorded_hub();
+        let is_disabled = record.state == ObservedRegistration::Disabled;
+        let enrollment = *record.body.ok_or_else(|| QueryError::permanent("DPS returned no enrollment"))?;
+        Ok(Some(WayIn { enrollment, is_disabled, is_found: true, keys_read, hub }))
     }
+
+    /// Returns true if the next registration gets the device's ID, whichever ID the last one had.
+    fn is_named_by(&self, record: &EnrollmentRecord) -> bool {
+        let named = record.body.as_ref().and_then(|body| body.device_id.as_ref());
+        named.is_some_and(|named| named.as_str() == self.device.as_str())
+    }
+}
+
+/// A device ID such as `meter_` passes for a registration ID in the directory, but DPS would refuse each read of it.
+pub(super) fn is_legal(id: &RegistrationId) -> bool {
+    berth_azure::id::RegistrationId::new(id.as_str()).is_ok()
+}
+
+fn contains(ids: &[RegistrationId], id: &RegistrationId) -> bool {
+    ids.iter().any(|known| known.same_as(id.as_str()))
+}
+
+pub(super) fn in_scope(scope: &Scope) -> Place {
+    Place::Scope(scope.name.to_string())
 }

@@ -1,6 +1,8 @@
 //! The steps of a revocation at the hubs.
 
 use std::collections::BTreeSet;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use berth_azure::hub::Identity;
 use berth_core::reconcile::HubFact;
@@ -12,20 +14,24 @@ use berth_proto::v1::{RevocationState, RevokedPlace};
 use futures_util::future::join_all;
 use futures_util::{StreamExt, stream};
 
-use super::{Revocation, needs_operator, place};
+use super::{CONCURRENCY_MAX, Revocation, failure, needs_operator, place};
 use crate::azure::gate::Priority;
 use crate::azure::revocation::Closing;
-use crate::outcome::QueryError;
-
-const CONCURRENCY_MAX: usize = 16;
+use crate::outcome::{FailureCause, QueryError, QueryResult};
 
 /// The result at a hub that the device uses or has used.
 pub(super) struct OwnHub {
     /// `None` if the hub has no identity.
     place: Option<RevokedPlace>,
     no: HubNo,
-    pub(super) has_identity: bool,
     pub(super) credentials: Vec<Secret>,
+}
+
+/// The result at a hub that has an identity with the device's ID, or could not be read.
+pub(super) struct OtherHub {
+    pub(super) place: RevokedPlace,
+    /// The identity has other keys, so a unit with another enrollment may use it.
+    pub(super) has_namesake: bool,
 }
 
 /// Returns one place for each hub. The results from position `repeats` on replace earlier ones, unless they add nothing.
@@ -56,14 +62,8 @@ impl Revocation<'_> {
     }
 
     async fn close_own_hub(&self, hub: &Hub, is_lost: bool) -> OwnHub {
-        let mut result = OwnHub { place: None, no: hub.no, has_identity: false, credentials: Vec::new() };
-        match self
-            .leader
-            .term
-            .azure
-            .disable_identity(hub, self.device, self.reason, |_| !self.is_dry_run)
-            .await
-        {
+        let mut result = OwnHub { place: None, no: hub.no, credentials: Vec::new() };
+        match self.disable_identity(hub, |_| true).await {
             Ok(Closing::Missing) => {}
             Ok(Closing::Closed(identity)) => result.set(self.already_closed(hub), &identity),
             Ok(Closing::Disabled(identity) | Closing::Spared(identity)) => {
@@ -80,6 +80,33 @@ impl Revocation<'_> {
         result
     }
 
+    /// A dry run writes nothing, but fails if the hub would refuse the write.
+    async fn disable_identity(
+        &self,
+        hub: &Hub,
+        is_wanted: impl Fn(&Identity) -> bool,
+    ) -> QueryResult<Closing> {
+        let azure = &self.leader.term.azure;
+        let writes = |identity: &Identity| is_wanted(identity) && !self.is_dry_run;
+        let closing = azure.disable_identity(hub, self.device, self.reason, writes).await?;
+        if matches!(&closing, Closing::Spared(identity) if is_wanted(identity))
+            && !self.is_writable(hub).await?
+        {
+            let problem = "the hub credential lacks RegistryWrite; `berth doctor` shows the fix";
+            return Err(QueryError::new(FailureCause::NoHubAccess, problem, Duration::ZERO));
+        }
+        Ok(closing)
+    }
+
+    async fn is_writable(&self, hub: &Hub) -> QueryResult<bool> {
+        let mut known = self.batch.writable_hubs.lock().await;
+        if let Some(is_writable) = known.get(&hub.no) {
+            return Ok(*is_writable);
+        }
+        let is_refused = self.leader.term.azure.refuses_registry_writes(hub).await?;
+        Ok(*known.entry(hub.no).or_insert(!is_refused))
+    }
+
     /// Disables the identities at the scope's other hubs that have one of the device's `credentials`.
     ///
     /// Two tenants can share an ID, so it only names any other. If the device is not `is_located`, that may be its own.
@@ -88,9 +115,9 @@ impl Revocation<'_> {
         own: &BTreeSet<HubNo>,
         credentials: &[Secret],
         is_located: bool,
-    ) -> Vec<RevokedPlace> {
+    ) -> Vec<OtherHub> {
         let term = &self.leader.term;
-        let topology = std::sync::Arc::clone(&term.directory.newest().meta().topology);
+        let topology = self.topology;
         let is_candidate = |hub: &&Hub| match self.mapping.scope.and_then(|no| topology.scope(no)) {
             Some(scope) if !scope.linked_hubs.is_empty() => scope.linked_hubs.contains(&hub.no),
             _ => term.azure.has_credential(hub),
@@ -101,30 +128,32 @@ impl Revocation<'_> {
         places.into_iter().flatten().collect()
     }
 
-    async fn close_copy(&self, hub: &Hub, credentials: &[Secret], is_located: bool) -> Option<RevokedPlace> {
-        let azure = &self.leader.term.azure;
+    async fn close_copy(&self, hub: &Hub, credentials: &[Secret], is_located: bool) -> Option<OtherHub> {
+        let unread = |place| Some(OtherHub { place, has_namesake: false });
         if self.leader.health.is_down(hub) {
-            return Some(at(hub, RevocationState::Unknown, "the hub does not respond".to_owned()));
+            return unread(at(hub, RevocationState::Unknown, "the hub does not respond".to_owned()));
         }
         // A registry has a sixtieth of the twins' quota. A hidden twin belongs to a disabled identity.
-        match azure.twin_fact(hub, self.device, Priority::Urgent).await {
+        match self.leader.term.azure.twin_fact(hub, self.device, Priority::Urgent).await {
             Ok(HubFact::Lacks) => return None,
             Err(error) if !error.cause.is_closed_hub() => {
-                return Some(self.failed(hub, RevocationState::Unknown, &error));
+                return unread(self.failed(hub, RevocationState::Unknown, &error));
             }
             _ => {}
         }
-        let is_copy =
-            |identity: &Identity| identity.credentials().iter().any(|found| credentials.contains(found));
-        let has_copy = std::sync::atomic::AtomicBool::new(false);
+        let has_copy = AtomicBool::new(false);
         let is_wanted = |identity: &Identity| {
-            has_copy.store(is_copy(identity), std::sync::atomic::Ordering::Relaxed);
-            is_copy(identity) && !self.is_dry_run
+            let is_copy = identity.credentials().iter().any(|found| credentials.contains(found));
+            has_copy.store(is_copy, Ordering::Relaxed);
+            is_copy
         };
-        let closing = azure.disable_identity(hub, self.device, self.reason, is_wanted).await;
+        let closing = self.disable_identity(hub, is_wanted).await;
         let has_copy = has_copy.into_inner();
+        // A standby has an identity with other keys for each device.
+        let has_namesake =
+            matches!(closing, Ok(Closing::Spared(_))) && !has_copy && !self.topology.is_offline(hub);
         let unproven = if is_located { RevocationState::Unknown } else { RevocationState::Open };
-        Some(match closing {
+        let place = match closing {
             Ok(Closing::Missing) => return None,
             Ok(Closing::Closed(_)) => self.already_closed(hub),
             Ok(_) if has_copy => at(hub, RevocationState::Disabled, self.disabled("a copy of the identity")),
@@ -134,7 +163,8 @@ impl Revocation<'_> {
             }
             Err(error) if has_copy => self.failed(hub, RevocationState::Open, &error),
             Err(error) => self.failed(hub, RevocationState::Unknown, &error),
-        })
+        };
+        Some(OtherHub { place, has_namesake })
     }
 
     fn already_closed(&self, hub: &Hub) -> RevokedPlace {
@@ -142,8 +172,7 @@ impl Revocation<'_> {
     }
 
     fn failed(&self, hub: &Hub, state: RevocationState, error: &QueryError) -> RevokedPlace {
-        let command = if needs_operator(error) { self.command(hub) } else { String::new() };
-        RevokedPlace { command, ..at(hub, state, error.problem.clone()) }
+        failure(Place::Hub(hub.name.to_string()), state, error, self.command(hub))
     }
 
     fn command(&self, hub: &Hub) -> String {
@@ -152,9 +181,17 @@ impl Revocation<'_> {
 }
 
 impl OwnHub {
+    /// Returns false if the hub has not answered.
+    pub(super) fn lacks_identity(&self) -> bool {
+        self.place.is_none()
+    }
+
+    pub(super) fn is_open(&self) -> bool {
+        self.place.as_ref().is_some_and(|place| place.state() == RevocationState::Open)
+    }
+
     fn set(&mut self, place: RevokedPlace, identity: &Identity) {
         self.place = Some(place);
-        self.has_identity = true;
         self.credentials = identity.credentials();
     }
 }

@@ -1,5 +1,7 @@
 //! `RevokeDevice`: closes Azure for one device, and then disables its mapping.
 
+use std::sync::Arc;
+
 use berth_core::{
     Assign, Command, EvidenceSource, ObjectKind, Origin, Precondition, Status as MappingStatus,
 };
@@ -23,11 +25,15 @@ impl Api {
         let actor = request_actor(&request);
         let request = request.into_inner();
         let write = WriteContext::parse(actor, "", &request.reason, request.validate_only)?;
-        Ok(Response::new(Box::pin(self.revoke(&write, &request.device_id)).await?))
+        Ok(Response::new(Box::pin(self.revoke(&write, &request)).await?))
     }
 
-    async fn revoke(&self, write: &WriteContext, id: &str) -> Result<RevokeDeviceResponse, ApiError> {
-        let device = parse_device_id(id)?;
+    async fn revoke(
+        &self,
+        write: &WriteContext,
+        request: &RevokeDeviceRequest,
+    ) -> Result<RevokeDeviceResponse, ApiError> {
+        let device = parse_device_id(&request.device_id)?;
         audit::note_object(format!("devices/{device}"), serde_json::Value::Null);
         if write.reason().trim().is_empty() {
             return Err(ApiError::invalid(
@@ -38,11 +44,16 @@ impl Api {
         let find = |snapshot: &Snapshot| {
             find_mapping(snapshot, &device)?.ok_or_else(|| names::unknown(ObjectKind::Device, &device))
         };
-        let mapping = find(&self.leader_read().await?.snapshot)?;
+        let snapshot = self.leader_read().await?.snapshot;
+        let mapping = find(&snapshot)?;
+        let topology = Arc::clone(&snapshot.meta().topology);
+        drop(snapshot);
         let leader = self.leader()?;
         let is_dry_run = write.validate_only();
         let revocation = Revocation {
             leader: &leader,
+            topology: &topology,
+            batch: leader.term.revocation_batch(&request.batch_id),
             device: &device,
             mapping: &mapping,
             reason: write.reason(),
