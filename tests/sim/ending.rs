@@ -134,13 +134,20 @@ impl Sim {
         }
     }
 
-    /// The rollback of a takeover waits for the sleepers that the first migration has not brought to its source.
+    /// The rollback of a takeover waits for the sleepers that the first migration has not brought to its source. They are
+    /// at its target or at a third hub, and no nudge reaches them. The operator gives up only those.
     fn end_rollback_without_sleepers(&mut self, migration: &v1::Migration) {
-        let [source, target] = hubs_of(migration);
+        if migration.phase() != MigrationPhase::RollingBack {
+            return;
+        }
         let hubs = self.true_hubs();
-        let is_at_third_hub = |hub: &u32| hub_name(*hub) != source && hub_name(*hub) != target;
-        let absent = hubs.range(ASLEEP).filter(|(_, hub)| is_at_third_hub(hub)).count() as u64;
-        if migration.phase() == MigrationPhase::RollingBack && absent > 0 && migration.unreachable == absent {
+        let is_absent = |member: &&v1::MigrationMember| {
+            let number = device_number(&member.device_id).unwrap();
+            let is_away = hubs.get(&number).is_some_and(|hub| hub_name(*hub) != member.from);
+            ASLEEP.contains(&number) && member.phase() != MemberPhase::Unspecified && is_away
+        };
+        let absent = self.members(migration).iter().filter(is_absent).count() as u64;
+        if absent > 0 && migration.not_returned() == absent {
             let name = migration.name.clone();
             let request = v1::CompleteMigrationRequest { name, stragglers_max: absent, ..Default::default() };
             let operator = self.operator.clone();
