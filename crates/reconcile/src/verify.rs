@@ -36,6 +36,7 @@ mod recheck;
 mod repeat;
 mod reported_hub;
 mod returns;
+mod revoked;
 mod scope_search;
 pub mod scopes;
 pub mod secondary;

@@ -2,7 +2,7 @@
 
 use super::{Drift, DriftClass, DriftSide, ObservedRegistration};
 use crate::member_check::EnrollmentPolicy;
-use crate::{HubName, Mapping, MemberEvent, Topology};
+use crate::{HubName, Mapping, MemberEvent, Status, Topology};
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum EnrollmentVerdict {
@@ -26,8 +26,10 @@ pub fn judge_enrollment(
     let hub = mapping.hub.and_then(|no| topology.hub(no)).filter(|_| mapping.member.is_none());
     let Some(hub) = hub else { return EnrollmentVerdict::Agrees };
     let Some((policy, registration)) = enrollment else { return EnrollmentVerdict::VerifyRegistration };
-    // A move skips a retired device's disabled enrollment, which then names the old hub. It admits no registration.
-    if mapping.is_retired() && *registration == ObservedRegistration::Disabled {
+    // A move skips a retired device's disabled enrollment, and redirects that of a revoked device which stays behind.
+    // Either then names another hub, but admits no registration.
+    let is_out_of_use = mapping.is_retired() || mapping.status == Status::Disabled;
+    if is_out_of_use && *registration == ObservedRegistration::Disabled {
         return EnrollmentVerdict::Agrees;
     }
     // The reprovisioning policy *never* keeps a device at the hub in its record. Without a record, DPS follows the
@@ -95,7 +97,9 @@ pub fn judge_removed_member(
     registration: &ObservedRegistration,
 ) -> Option<Drift> {
     let is_there = matches!(registration, ObservedRegistration::Assigned { hub, .. } if hub.same_hub(target));
-    (policy.names_only(target) && !is_there).then(|| drift(DriftSide::default(), target.clone()))
+    let may_register = *registration != ObservedRegistration::Disabled;
+    (policy.names_only(target) && may_register && !is_there)
+        .then(|| drift(DriftSide::default(), target.clone()))
 }
 
 /// Returns the event to record if a restored member's enrollment has changed since the backup.

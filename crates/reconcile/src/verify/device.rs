@@ -289,6 +289,11 @@ impl Verifier {
         } else if proof == Proof::Absent && registration.is_absent() {
             self.await_late_record(query, check, &mut verification);
         }
+        if let Some(drift) = verification.finding.drift()
+            && Box::pin(self.is_locked_out(query, drift, &check.evidence, priority)).await
+        {
+            verification = Verification::new(Finding::negative(NoHubReason::Disabled), NEGATIVE_TTL_MS);
+        }
         let verification = self.record_finding(query, epoch, verification);
         self.note_rival(device, &registration);
         Ok(Verification { proof, ..verification })

@@ -77,7 +77,10 @@ impl Verifier {
             mapping.map(|mapping| directory_side(&self.term.directory.newest(), mapping)).unwrap_or_default();
         // The device may not use this identity, so a pending entry has no status that could be adopted.
         let shown = if class == DriftClass::Pending { None } else { status };
-        let drift = status.map(|_| Drift {
+        // A revoked device cannot use this identity, so nothing is left to do.
+        let is_closed = status == Some(Status::Disabled)
+            && mapping.is_some_and(|mapping| mapping.status == Status::Disabled);
+        let drift = status.filter(|_| !is_closed).map(|_| Drift {
             class,
             ours,
             theirs: DriftSide { hub: Some(hub.name.clone()), status: shown },
