@@ -78,6 +78,12 @@ impl Facts {
     /// Returns the first cause that an operator has to remove, and mentions the device's move.
     pub fn diagnose(&self) -> Diagnosis {
         let mut diagnosis = self.first_cause();
+        // An app that saves a revoked identity as enabled reopens it, and the mapping follows. Any other advice would
+        // help the stolen device to connect.
+        if self.is_half_closed() {
+            diagnosis.summary += "; its enrollment is disabled, but its hub still admits it";
+            diagnosis.next_step = self.revoke_or_reinstate();
+        }
         if let Some(PendingMove { migration, destination, reason }) = &self.pending_move
             && diagnosis.kind != Diagnosis::SWITCHED
         {
@@ -86,6 +92,22 @@ impl Facts {
             diagnosis.next_step += &format!("; for the move, see `berth migrate status {migration}`");
         }
         diagnosis
+    }
+
+    /// Returns true if DPS refuses a device whose identity is enabled.
+    fn is_half_closed(&self) -> bool {
+        let is_listed = self.drift.as_ref().is_some_and(|drift| drift.class == DriftClass::Disabled);
+        let is_disabled = matches!(self.connection, Some((ConnectionCheck::Disabled(_), _)));
+        is_listed && self.has_dps && self.status == Status::Assigned && !is_disabled
+    }
+
+    /// Berth does not know who has disabled a device, so it must assume a theft.
+    fn revoke_or_reinstate(&self) -> String {
+        format!(
+            "if it is revoked, `berth device revoke --reason TEXT {}` closes any way in that is left; only if it is meant to \
+             return, follow \"Reinstate a device\" (docs/revoke.md)",
+            self.operand
+        )
     }
 
     fn first_cause(&self) -> Diagnosis {
@@ -109,7 +131,7 @@ impl Facts {
             return self.diagnose_status();
         };
         if let Some(ConnectionCheck::Disabled(reason)) = connection {
-            return disabled(hub, reason.as_deref());
+            return self.diagnose_disabled(hub, reason.as_deref());
         }
         if self.status == Status::Disabled {
             return self.diagnose_revocation(hub, connection);
@@ -220,12 +242,12 @@ impl Facts {
                 "DISABLED",
                 format!("its mapping is disabled, but {hub} has an enabled identity for it"),
                 format!(
-                    "if it is revoked, run `berth device revoke --reason TEXT {0}`; otherwise run \
+                    "if it is revoked, run `berth device revoke --reason TEXT {0}`; only if it is meant to return, run \
                      `berth device assign --hub {hub} --status assigned --mapping-only {0}`",
                     self.operand
                 ),
             ),
-            _ => disabled(hub, None),
+            _ => self.diagnose_disabled(hub, None),
         }
     }
 
@@ -248,11 +270,11 @@ impl Facts {
             Status::Disabled => "its enrollment is disabled",
             _ => "it has not registered",
         };
-        Diagnosis::new(
-            "NOT_REGISTERED",
-            format!("the device has no hub, because {cause}"),
-            "check its enrollment in DPS, and let it register",
-        )
+        let next_step = match self.status {
+            Status::Disabled => self.revoke_or_reinstate(),
+            _ => "check its enrollment in DPS, and let it register".to_owned(),
+        };
+        Diagnosis::new("NOT_REGISTERED", format!("the device has no hub, because {cause}"), next_step)
     }
 
     fn diagnose_connection(&self, hub: &HubName) -> Diagnosis {
@@ -266,7 +288,6 @@ impl Facts {
         };
         let age = if *age_s < 5 { String::new() } else { format!(" (checked {age_s} s ago)") };
         let next_step = match self.drift.as_ref().map(|drift| drift.class) {
-            Some(DriftClass::Disabled) => "enable its enrollment, because DPS refuses to register it",
             Some(DriftClass::Orphan) => {
                 "enroll it, unless it belongs to an enrollment group; DPS then creates its record when it next registers"
             }
@@ -295,7 +316,7 @@ impl Facts {
             ConnectionCheck::Missing => {
                 Diagnosis::new("NO_IDENTITY", format!("{hub} has no identity for the device{age}"), next_step)
             }
-            ConnectionCheck::Disabled(reason) => disabled(hub, reason.as_deref()),
+            ConnectionCheck::Disabled(reason) => self.diagnose_disabled(hub, reason.as_deref()),
             ConnectionCheck::Unread(cause) => Diagnosis::new(
                 Diagnosis::NOT_CHECKED,
                 format!("Berth does not know whether the device is connected to {hub}; {cause}"),
@@ -310,13 +331,16 @@ impl Facts {
             ),
         }
     }
-}
 
-fn disabled(hub: &HubName, reason: Option<&str>) -> Diagnosis {
-    let next_step = "unless it is revoked or a move has disconnected it, enable it at the hub";
-    // Backticks would make the reason look like one of Berth's commands.
-    let reason = reason
-        .map(|reason| format!(", with the reason \"{}\"", reason.replace('`', "'")))
-        .unwrap_or_default();
-    Diagnosis::new("DISABLED", format!("its identity at {hub} is disabled{reason}"), next_step)
+    fn diagnose_disabled(&self, hub: &HubName, reason: Option<&str>) -> Diagnosis {
+        let mut next_step = self.revoke_or_reinstate();
+        if self.status != Status::Disabled {
+            next_step.insert_str(0, "if a move has disconnected it, wait; ");
+        }
+        // Backticks would make the reason look like one of Berth's commands.
+        let reason = reason
+            .map(|reason| format!(", with the reason \"{}\"", reason.replace('`', "'")))
+            .unwrap_or_default();
+        Diagnosis::new("DISABLED", format!("its identity at {hub} is disabled{reason}"), next_step)
+    }
 }

@@ -62,7 +62,7 @@ impl Proxy {
         }
         let problem = format!(
             "`{mapped}` could lose the write: the device is disabled or retired, and its identity there may be a copy; \
-             accept_loss sends it anyway; otherwise enable the device and let it register"
+             accept_loss sends it anyway; only if it is meant to return, enable the device and let it register"
         );
         Err(held_error(&problem, IDLE_RETRY_AFTER).at_hub(mapped))
     }

@@ -346,7 +346,9 @@ fn describe_negative(kind: NegativeKind) -> &'static str {
             "has never registered, or its identity was deleted; it has no hub until it registers"
         }
         NegativeKind::Enrolling => "is being assigned; try again shortly",
-        NegativeKind::Disabled => "is disabled at its hub; enable it there or reassign it",
+        NegativeKind::Disabled => {
+            "is disabled at its hub, and may be revoked; `berth reconcile device` with its ID shows why"
+        }
         NegativeKind::Failed => "failed to register; check its DPS enrollment and reassign it",
         NegativeKind::Missing => "has no identity at its hub; have it register again, or remove it",
     }

@@ -154,7 +154,8 @@ impl Affected {
                  if it is revoked, disable its enrollment too with `berth device revoke ID --reason TEXT`; if it is decommissioned, run `berth device remove ID`"
                 .to_owned(),
             RiskKind::EnrollmentDisabled => {
-                "DPS refuses to register a device whose enrollment is disabled; enable the enrollment to move it".to_owned()
+                "DPS refuses to register a device whose enrollment is disabled, so it does not move; the migration does not wait for a revoked \
+                 device; for any other, run `berth reconcile device ID`".to_owned()
             }
             RiskKind::KeepsHub => {
                 "the reprovisioning policy keeps devices where they are; change the policy in DPS".to_owned()

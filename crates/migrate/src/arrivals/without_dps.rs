@@ -78,7 +78,7 @@ pub fn unseen_moves(term: &Term, migration: &Migration) -> Option<Risk> {
         && migration.head.phase == Phase::RolledBack
         && is_watched(migration, term.clock.now_ms());
     let text = "a device without DPS counts as returned unless Berth has seen it at the target; give each device \
-        that you have moved the source's host name, and enable it there";
+        that you have moved the source's host name, and enable it there unless it is revoked";
     applies.then(|| Risk::new(RiskKind::NotChecked, text.to_owned()))
 }
 

@@ -23,7 +23,7 @@ pub fn missing_dps_reason(snapshot: &Snapshot, device: &DeviceId, mapping: &Mapp
     let reason = dps_address(snapshot, device, mapping).err()?;
     let migration = mapping.member.and_then(|member| snapshot.migrations().get(member.migration));
     let advice = if migration.is_some_and(|migration| migration.head.phase.is_undone()) {
-        "give the device its source's host name yourself, and enable its identity there if you have disabled it; if it \
+        "give the device its source's host name yourself, and enable its identity there if you have disabled it for the move; if it \
          sleeps, uses HTTPS or runs IoT Edge, also disable its copy at the target without a reason"
     } else {
         "give the device its destination's host name yourself; if it sleeps, uses HTTPS or runs IoT Edge, also \

@@ -11,7 +11,7 @@ use super::Disconnects;
 
 hindrances! {
     IDENTITY_MISSING = "the hub that it should leave has no such identity; restart the device";
-    IDENTITY_DISABLED = "its identity is disabled, so Berth does not disconnect it; unless you revoked it, enable it to let it move";
+    IDENTITY_DISABLED = "its identity is disabled, so Berth does not disconnect it; only if it is meant to return, enable it to let it move";
 }
 
 /// The identities of one device at its two hubs, as they were last read or written.
