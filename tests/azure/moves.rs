@@ -19,6 +19,7 @@ mod progress;
 pub mod quotas;
 pub mod registration_ids;
 mod retired_members;
+mod revoked_members;
 pub mod rollbacks;
 mod stalls;
 mod tenants;

@@ -47,8 +47,8 @@ use crate::{MemberEvent, Topology};
 pub use consent::{HOLD_PATIENCE, Hold};
 pub use reasons::{
     DEVICE_OFFLINE, ENROLLMENT_DISABLED, GROUP_ELSEWHERE, GROUP_WITHOUT_HOOK, HUB_NOT_OFFERED, Hindrance,
-    IDENTITY_REFUSED, IDENTITY_UNREAD, KEEPS_HUB, NOT_ENROLLED, NOT_RETURNED, NUDGE_UNANSWERED, RETIRED,
-    REVOKED, TWIN_WAITS, WRITE_REFUSED, held_by_hook,
+    IDENTITY_REFUSED, IDENTITY_UNREAD, KEEPS_HUB, LOCKED_OUT, NOT_ENROLLED, NOT_RETURNED, NUDGE_UNANSWERED,
+    RETIRED, REVOKED, TWIN_WAITS, WRITE_REFUSED, held_by_hook,
 };
 pub use state::{
     CachedEnrollment, EnrollmentPolicy, GroupLever, KnownHub, KnownHubs, LeaderKnowledge, MoveDirection,
@@ -433,7 +433,7 @@ impl MemberCheck {
         if !self.member.is_back_at_source() {
             self.nudge(true);
             if self.is_disabled() {
-                self.block(ENROLLMENT_DISABLED);
+                self.block_as_disabled();
             }
         }
         // The device may have moved between the read and the write, so a rollback needs a poll. A device whose record
@@ -538,6 +538,11 @@ impl MemberCheck {
         self.guard.hop.enrollment.is_disabled
     }
 
+    /// True if both the mapping and the enrollment are disabled. No migration waits for such a member.
+    fn is_locked_out(&self) -> bool {
+        self.member.is_disabled && self.is_disabled()
+    }
+
     /// True if both the mapping and the enrollment point at the source again, so that a poll can end the rollback. If
     /// Berth cannot restore the enrollment, the member shows that obstacle instead.
     fn confirms_return(&self) -> bool {
@@ -561,8 +566,24 @@ impl MemberCheck {
     }
 
     fn block(&mut self, reason: Hindrance) {
+        // The advice for any obstacle would help a stolen device to register.
+        if self.is_locked_out() {
+            return self.show(Some(LOCKED_OUT));
+        }
         self.show(Some(reason.clone()));
         self.emit(CheckAction::ReportBlocked(reason));
+    }
+
+    /// Blocks a member whose enrollment or identity is disabled.
+    fn block_as_disabled(&mut self) {
+        if !self.member.is_disabled {
+            return self.block(reasons::enrollment_disabled());
+        }
+        // A pause reads no enrollment. The member may be locked out, so the history must not keep this advice.
+        if self.member.direction == MoveDirection::Paused {
+            return self.show(Some(REVOKED));
+        }
+        self.block(REVOKED);
     }
 
     fn defer(&mut self, reason: Hindrance, delay: Duration) {

@@ -16,6 +16,7 @@ mod next;
 mod ramp;
 mod reach;
 mod retired;
+mod revoked;
 mod routes;
 mod spec;
 mod state;
@@ -38,6 +39,7 @@ pub use ramp::{
 };
 pub use reach::Rollback;
 pub use retired::RetiredCounts;
+pub use revoked::Seat;
 pub(crate) use spec::stable_hash;
 pub use spec::{
     MIGRATION_NAME_BYTES_MAX, Members, MigrationSpec, Mode, Population, ROUTES_BYTES_MAX, ROUTES_MAX,

@@ -67,6 +67,8 @@ documents! {
         progress: Progress = Progress::of(migration),
         /// Number of devices that Azure has not seen at the hub that lookups return.
         unreachable: u64 = migration.unreachable,
+        /// Number of revoked members that have not moved or returned. The other counts omit them.
+        revoked: u64 = migration.revoked(),
         /// Set during and after a rollback.
         rollback: Option<Returns> = Returns::of(migration),
         /// Length of the disconnect nudge. The other nudges are in `spec.ramp`.

@@ -183,5 +183,11 @@ pub fn caveats(migration: &v1::Migration) -> Vec<String> {
     let unconfirmed_return = "this rollback switches lookups and restores enrollments, but Azure does not confirm that \
                               the devices returned; once it has ended, `berth reconcile sweep` finds those that did not";
     let unconfirmed_return = is_unconfirmed_return.then(|| unconfirmed_return.to_owned());
-    counted.chain(unconfirmed_return).chain(traffic_caveat(migration)).collect()
+    let revoked = (migration.revoked() > 0).then(|| {
+        format!(
+            "the counts omit {}, for which nothing waits",
+            berth_core::counted(migration.revoked(), "revoked member")
+        )
+    });
+    counted.chain(revoked).chain(unconfirmed_return).chain(traffic_caveat(migration)).collect()
 }

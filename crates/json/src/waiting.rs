@@ -3,7 +3,7 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
-use berth_core::member_check::Hindrance;
+use berth_core::member_check::{Hindrance, LOCKED_OUT};
 use berth_proto::v1;
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -83,7 +83,7 @@ impl<'a> Sample<'a> {
         let moving =
             self.migration.waves.iter().filter(|wave| wave.released && self.migration.not_returned.is_none());
         let queued: u64 = moving.map(|wave| wave.members.unwrap_or_default().staged).sum();
-        for member in &page.members {
+        for member in page.members.iter().filter(|member| member.hindrance_kind != LOCKED_OUT.kind) {
             let Some(Reason { text: reason, .. }) = Reason::in_released_wave(self.migration, member) else {
                 continue;
             };

@@ -1,6 +1,7 @@
 //! Advances migrations through their phases. [`berth_core::migration::next`] decides each step.
 
 mod reason;
+mod revoked;
 mod rollback;
 mod select;
 mod settle;
@@ -100,7 +101,9 @@ impl Driver {
         self.backoffs.retain(|no, _| is_active(no));
         let todo = snapshot.migrations().open().filter_map(|migration| {
             let head = &migration.head;
-            let next = due_step(&snapshot, migration, now, self.moves.canaries.late(&snapshot, migration));
+            let awaited = self.moves.revoked.omit(&snapshot, migration).migration;
+            let next = due_step(&snapshot, &awaited, now, self.moves.canaries.late(&snapshot, migration));
+            let next = self.allow_for_revoked(&snapshot, migration, &awaited, next, now);
             if matches!(
                 next,
                 NextStep::Propose(MigrationAction::Release(_) | MigrationAction::Complete { .. })
@@ -124,7 +127,7 @@ impl Driver {
             );
             if is_ending
                 && (self.is_in_traffic_margin(migration, now)
-                    || self.moves.uninstructed.holds(snapshot.topology(), migration))
+                    || self.moves.uninstructed.holds(&snapshot, migration))
             {
                 return None;
             }
@@ -137,7 +140,7 @@ impl Driver {
                      resume",
                     hub.name
                 ),
-                (NextStep::Propose(action), _) => step_reason(migration, action),
+                (NextStep::Propose(action), _) => step_reason(&awaited, action),
                 _ => String::new(),
             };
             (next != NextStep::Wait).then_some((head.no, head.revision, next, reason))

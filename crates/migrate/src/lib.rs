@@ -31,7 +31,7 @@
 //! | Module | Purpose |
 //! |---|---|
 //! | `members`, `stage` | Read and commit members, and add them to a migration |
-//! | `status` | Why members wait, which quota limits them, and whether a rollback is idle |
+//! | `status` | Why members wait, which of them are revoked, which quota limits them, and whether a rollback is idle |
 //! | `groups` | Counts the devices of enrollment groups, and tells the operator how to point them |
 //! | `member` | Performs the reads that the state machine requests |
 //! | `twins` | Restores the twins at a lost hub, and disables the old identities of revoked members |
@@ -97,6 +97,7 @@ pub use groups::pointing::name_groups;
 pub use members::chunk_members;
 pub use migrator::{Migrator, MoveProblems};
 pub use stage::{Stager, StagingError, StagingOrder};
+pub use status::revoked::WithoutRevoked;
 pub use survey::sample::sample_members;
 pub use traffic::arm::ArmClient;
 pub use twins::census::twin_fate;

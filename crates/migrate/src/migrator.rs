@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use berth_core::hop::Health;
-use berth_core::member_check::{GROUP_ELSEWHERE, Hindrance};
+use berth_core::member_check::{GROUP_ELSEWHERE, Hindrance, LOCKED_OUT};
 use berth_core::migration::{Migration, Phase};
 use berth_core::risk::{Risk, RiskKind, RiskKinds};
 use berth_core::{DeviceId, Epoch, HubName, HubNo, MigrationNo, ScopeName};
@@ -28,6 +28,7 @@ use crate::omitted::left_behind::left_behind;
 use crate::split_groups;
 use crate::status::arrivals::ArrivalHistory;
 use crate::status::idle_rollback::ROLLBACK_IDLE_AFTER;
+use crate::status::revoked::WithoutRevoked;
 use crate::survey::survey_move;
 use crate::traffic::TrafficSwitcher;
 use crate::traffic::arm::ArmClient;
@@ -84,7 +85,7 @@ impl Migrator {
         arm: Option<ArmClient>,
         traffic_margin: Duration,
         audit: AuditLog,
-    ) -> [(&'static str, Task); 11] {
+    ) -> [(&'static str, Task); 12] {
         let arm = arm.map(Arc::new);
         let switch_traffic = move |moves: Arc<Moves>| {
             TrafficSwitcher::new(Arc::clone(&moves.leader.term), arm.clone(), audit.clone()).run()
@@ -101,6 +102,7 @@ impl Migrator {
             ),
             ("uninstructed-arrivals", self.task(async |moves| moves.uninstructed.run().await)),
             ("blocked-migrations", self.task(async |moves| moves.count_blocked().await)),
+            ("revoked-members", self.task(async |moves| moves.revoked.run().await)),
             ("left-twins", self.task(|moves| Arc::clone(&moves.twins).run())),
             ("canaries", self.task(async |moves| moves.canaries.run().await)),
             (
@@ -128,6 +130,10 @@ impl Migrator {
         let mut withheld = BTreeMap::new();
         let reason = |(device, epoch): &(DeviceId, Epoch)| {
             let reason = moves.reason(device, *epoch)?;
+            // The last check of a straggler is outdated.
+            if reason != LOCKED_OUT && snapshot.device(device).ok()??.member.is_none() {
+                return None;
+            }
             if reason.kind != GROUP_ELSEWHERE.kind {
                 return Some(reason);
             }
@@ -143,6 +149,37 @@ impl Migrator {
         self.moves().is_some_and(|moves| {
             moves.rollbacks.is_idle(no, ROLLBACK_IDLE_AFTER) && moves.holds.of(no).by_kind.is_empty()
         })
+    }
+
+    /// Takes the revoked members out of a migration's counts. Returns `None` on a follower.
+    pub fn without_revoked<'m>(
+        &self,
+        snapshot: &Snapshot,
+        migration: &'m Migration,
+    ) -> Option<WithoutRevoked<'m>> {
+        let revoked = &self.moves()?.revoked;
+        revoked.note_question(migration.head.no);
+        Some(revoked.omit(snapshot, migration))
+    }
+
+    /// Counts the pending members that are revoked, after a new read of their enrollments. A follower finds none.
+    pub fn recount_revoked(&self, no: MigrationNo) -> BoxFuture<'_, u64> {
+        Box::pin(async move {
+            let Some(moves) = self.moves() else { return 0 };
+            moves.revoked.recount(no).await
+        })
+    }
+
+    /// Counts the revoked devices that the stored counts have as unreachable. A follower knows none.
+    pub fn revoked_unreachable(&self) -> Vec<peer::RevokedCount> {
+        let Some(moves) = self.moves() else { return Vec::new() };
+        let snapshot = self.reconciler.directory.newest();
+        let counts = snapshot.migrations().iter().filter_map(|stored| {
+            let awaited = moves.revoked.omit(&snapshot, stored).migration;
+            let devices = stored.unreachable(snapshot.topology()) - awaited.unreachable(snapshot.topology());
+            (devices > 0).then_some(peer::RevokedCount { migration: stored.head.no.0, devices })
+        });
+        counts.collect()
     }
 
     pub fn arrivals(&self, no: MigrationNo) -> Option<ArrivalHistory> {
@@ -172,9 +209,7 @@ impl Migrator {
             );
             findings.push(Risk::new(RiskKind::NotChecked, text));
         }
-        if moves.uninstructed.holds(snapshot.topology(), migration)
-            && migration.head.phase == Phase::RollingBack
-        {
+        if moves.uninstructed.holds(snapshot, migration) && migration.head.phase == Phase::RollingBack {
             let text = format!(
                 "the rollback ends when DPS has shown that no other member is at the target; if DPS stays unavailable, run `berth migrate complete {}`",
                 migration.head.no
@@ -261,10 +296,13 @@ impl Migrator {
         let snapshot = self.reconciler.directory.newest();
         let counted: u64 =
             snapshot.migrations().iter().map(|migration| migration.unreachable(snapshot.topology())).sum();
+        let revoked: u64 = self.revoked_unreachable().iter().map(|count| count.devices).sum();
         let term = self.reconciler.term();
         let elsewhere = term.as_ref().map_or(0, |term| devices_elsewhere(term).len());
         let disabled = term.map_or(0, |term| term.azure.markers.count());
-        self.reconciler.metrics.set_devices(counted + elsewhere as u64, disabled as u64);
+        self.reconciler
+            .metrics
+            .set_devices(counted.saturating_sub(revoked) + elsewhere as u64, disabled as u64);
         let blocked = self.moves().map_or(0, |moves| *moves.blocked_count.lock());
         self.reconciler.metrics.set_blocked_migrations(blocked);
         self.reconciler.sample_metrics();

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use berth_core::member_check::{GROUP_ELSEWHERE, Hindrance, held_by_hook};
+use berth_core::member_check::{GROUP_ELSEWHERE, Hindrance, LOCKED_OUT, held_by_hook};
 use berth_core::{DeviceId, Epoch, MigrationNo};
 use berth_reconcile::{Doctor, Leader};
 use parking_lot::Mutex;
@@ -19,6 +19,7 @@ use crate::status::holds::Holds;
 use crate::status::idle_rollback::IdleRollbacks;
 use crate::status::quota_waits::QuotaWaits;
 use crate::status::reasons::Reasons;
+use crate::status::revoked::RevokedMembers;
 use crate::survey::twins::PlanQueries;
 use crate::switches::Switches;
 use crate::twins::restore::Restorer;
@@ -36,6 +37,7 @@ pub struct Moves {
     pub nudges: Nudges,
     pub disconnects: Disconnects,
     pub reasons: Arc<Reasons>,
+    pub revoked: Arc<RevokedMembers>,
     pub quota_waits: Arc<QuotaWaits>,
     pub arrivals: Arc<Arrivals>,
     pub rollbacks: Arc<IdleRollbacks>,
@@ -51,6 +53,7 @@ impl Moves {
     pub fn new(leader: Arc<Leader>, doctor: &Arc<Doctor>) -> Arc<Self> {
         let Leader { term, ids, health, verifier, .. } = &*leader;
         let reasons = Arc::new(Reasons::new(Arc::clone(term)));
+        let revoked = Arc::new(RevokedMembers::new(Arc::clone(term), ids.clone()));
         let rollbacks = Arc::new(IdleRollbacks::new(Arc::clone(term)));
         let quota_waits = Arc::new(QuotaWaits::new(Arc::clone(term)));
         let disconnects = Disconnects::new(Arc::clone(term), ids.clone(), health.clone(), verifier.clone());
@@ -69,8 +72,16 @@ impl Moves {
                 disconnects.clone(),
                 Arc::clone(&rollbacks),
             ),
-            uninstructed: Arc::new(UninstructedArrivals::new(Arc::clone(term), verifier.clone())),
-            arrivals: Arc::new(Arrivals::new(Arc::clone(&leader), Arc::clone(&quota_waits))),
+            uninstructed: Arc::new(UninstructedArrivals::new(
+                Arc::clone(term),
+                verifier.clone(),
+                Arc::clone(&revoked),
+            )),
+            arrivals: Arc::new(Arrivals::new(
+                Arc::clone(&leader),
+                Arc::clone(&quota_waits),
+                Arc::clone(&revoked),
+            )),
             quota_waits,
             plan_queries: PlanQueries::default(),
             holds: Holds::new(Arc::clone(term)),
@@ -79,6 +90,7 @@ impl Moves {
             blocked_count: Mutex::default(),
             disconnects,
             reasons,
+            revoked,
             rollbacks,
             leader,
         })
@@ -100,8 +112,13 @@ impl Moves {
 
     /// Returns the reason why a member has not settled, if the leader knows one.
     pub fn reason(&self, device: &DeviceId, epoch: Epoch) -> Option<Hindrance> {
+        if self.revoked.contains(device, epoch) {
+            return Some(LOCKED_OUT);
+        }
         let of_nudge = self.disconnects.hook_wait(device).or_else(|| self.nudges.failure(device, epoch));
-        self.hook_hold(device, epoch).or_else(|| self.reasons.get(device, epoch, of_nudge))
+        let reason = self.hook_hold(device, epoch).or_else(|| self.reasons.get(device, epoch, of_nudge));
+        // The member counts as pending, so its last check must not say that nothing waits for it.
+        reason.filter(|reason| *reason != LOCKED_OUT)
     }
 
     fn hook_hold(&self, device: &DeviceId, epoch: Epoch) -> Option<Hindrance> {

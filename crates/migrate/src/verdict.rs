@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use berth_core::member_check::{Hindrance, MoveState};
+use berth_core::member_check::{Hindrance, LOCKED_OUT, MoveState};
 use berth_core::migration::{Migration, Mode, Phase, accept_command};
 use berth_core::risk::{Risk, RiskKind, RiskKinds};
 use berth_core::{Backoff, DeviceId, MigrationNo};
@@ -38,6 +38,7 @@ pub struct Samples(Mutex<BTreeMap<MigrationNo, (Duration, Option<Risk>)>>);
 
 impl Moves {
     pub async fn verdict(&self, snapshot: &Snapshot, migration: &Migration) -> Verdict {
+        let migration = &*self.revoked.omit(snapshot, migration).migration;
         let no = migration.head.no;
         let is_running = matches!(migration.head.phase, Phase::Moving | Phase::Settling | Phase::RollingBack);
         let held = if is_running { self.holds.of(no) } else { Arc::default() };
@@ -163,8 +164,11 @@ impl Moves {
                 if pending == SAMPLE_SIZE {
                     break;
                 }
-                pending += 1;
                 let mut reason = self.reason(&device, mapping.epoch);
+                if reason == Some(LOCKED_OUT) {
+                    continue;
+                }
+                pending += 1;
                 if state.hub != state.destination {
                     reason = missing_dps_reason(snapshot, &device, &mapping).or(reason);
                 }
@@ -194,15 +198,7 @@ impl Moves {
 
 /// Counts the members that a migration waits for, including retired ones.
 fn pending_count(migration: &Migration) -> u64 {
-    live_pending(migration) + migration.retired().pending
-}
-
-fn live_pending(migration: &Migration) -> u64 {
-    let tally = migration.released_tally();
-    match migration.head.phase {
-        Phase::RollingBack => migration.tally().not_returned(),
-        _ => tally.total() - tally.settled(),
-    }
+    migration.pending() + migration.retired().pending
 }
 
 fn awaits_consent(migration: &Migration, held: &HeldMembers) -> bool {
@@ -210,5 +206,5 @@ fn awaits_consent(migration: &Migration, held: &HeldMembers) -> bool {
     let may_release = migration.head.phase == Phase::Moving
         && !migration.is_all_released()
         && (!migration.spec.is_automatic || migration.is_ready_for_next_wave());
-    !held.by_kind.is_empty() && held.lasting >= live_pending(migration) && !may_release
+    !held.by_kind.is_empty() && held.lasting >= migration.pending() && !may_release
 }

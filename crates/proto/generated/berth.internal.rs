@@ -1422,6 +1422,19 @@ pub struct HelloResponse {
     /// The restore epoch of a node that has yet to decide whether it serves, or 0. Such a node reports only its identity.
     #[prost(uint64, tag = "36")]
     pub newcomer_epoch: u64,
+    /// The revoked devices that the stored counts of migrations have as unreachable. Only the leader reports them.
+    #[prost(message, repeated, tag = "37")]
+    pub revoked_unreachable: ::prost::alloc::vec::Vec<RevokedCount>,
+}
+/// The revoked members of one migration.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RevokedCount {
+    /// Number of the migration.
+    #[prost(uint32, tag = "1")]
+    pub migration: u32,
+    /// Number of devices.
+    #[prost(uint64, tag = "2")]
+    pub devices: u64,
 }
 /// Request for `Join`.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1948,7 +1961,7 @@ pub struct SplitGroups {
     pub names: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 /// The pace of a migration, as the leader sees it.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct MigrationActivity {
     /// True if its rollback is idle.
     #[prost(bool, tag = "1")]
@@ -1956,6 +1969,12 @@ pub struct MigrationActivity {
     /// The limit that has recently slowed it.
     #[prost(message, optional, tag = "2")]
     pub awaited_quota: ::core::option::Option<super::v1::AwaitedQuota>,
+    /// See `berth.v1.Migration.revoked`.
+    #[prost(uint64, optional, tag = "3")]
+    pub revoked: ::core::option::Option<u64>,
+    /// The migration, if its counts omit any revoked member.
+    #[prost(message, optional, tag = "4")]
+    pub without_revoked: ::core::option::Option<super::v1::Migration>,
 }
 /// One member of a planned move.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

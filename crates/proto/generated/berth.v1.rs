@@ -6378,7 +6378,7 @@ pub enum ErrorReason {
     /// The migration has no wave with this index. Retrying does not help. Correct the index, which starts at 0.
     /// Status: NOT_FOUND.
     WaveUnknown = 19,
-    /// The device is disabled at its hub. Retrying does not help until that changes. Enable the device, then reconcile it.
+    /// The device is disabled at its hub. Retrying does not help until that changes. It may be revoked, so ask its owner.
     /// Status: FAILED_PRECONDITION.
     DeviceDisabled = 20,
     /// DPS is still assigning the device to a hub. Retry after a short delay.
@@ -7323,6 +7323,10 @@ pub struct Migration {
     /// Host names of the hubs that the members leave. Set only while a migration of listed devices is open.
     #[prost(string, repeated, tag = "25")]
     pub source_hubs: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Number of pending members and stragglers whose mapping and enrollment are both disabled. The other counts omit
+    /// them, because nothing waits for them. Unset until the leader has looked for them, or if it does not respond.
+    #[prost(uint64, optional, tag = "26")]
+    pub revoked: ::core::option::Option<u64>,
 }
 /// Request for `CreateMigration`.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -7755,7 +7759,7 @@ pub struct CompleteMigrationRequest {
     /// Revision that the migration must have. 0 disables the check.
     #[prost(uint64, tag = "5")]
     pub expected_revision: u64,
-    /// Maximum number of unsettled members to leave as stragglers.
+    /// Maximum number of unsettled members to leave as stragglers. Revoked members do not count.
     #[prost(uint64, tag = "6")]
     pub stragglers_max: u64,
 }
@@ -7925,7 +7929,7 @@ pub struct MigrationMember {
     #[prost(enumeration = "StragglerReason", tag = "9")]
     pub straggler_reason: i32,
     /// Human-readable reason that the member has not arrived or returned, from the leader's recent checks. Empty if none
-    /// is known, or once the member has arrived or left the migration.
+    /// is known, or once the member has arrived or left the migration, except for a revoked straggler.
     #[prost(string, tag = "10")]
     pub hindrance: ::prost::alloc::string::String,
     /// A stable identifier of `hindrance`, such as `REVOKED`. Later releases may add kinds.

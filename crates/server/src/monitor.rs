@@ -119,6 +119,7 @@ impl Monitor {
             let (mut problems, snapshot) = (migrator.problems(), self.directory.newest());
             let retired = std::mem::take(&mut problems.retired_devices);
             *self.raft.links().retired_devices.lock() = full_places::keep_relevant(retired, &snapshot);
+            *self.raft.links().revoked_unreachable.lock() = migrator.revoked_unreachable();
             own.extend(devices::leader_conditions(problems, snapshot.topology()));
         }
         let of_peers = self.peers.conditions(status.leader);
@@ -220,7 +221,9 @@ impl Monitor {
         found.extend(full_places::conditions(&places, if has_quorum { &retired } else { &[] }));
         found.extend(limits.iter().filter_map(limits::condition));
         found.extend(snapshot.migrations().open().filter_map(conditions::paused));
-        found.extend(devices::migration_conditions(&snapshot, self.directory.now()));
+        let mut revoked = self.raft.links().revoked_unreachable.lock().clone();
+        revoked.extend(self.peers.revoked_unreachable(status.leader));
+        found.extend(devices::migration_conditions(&snapshot, &revoked, self.directory.now()));
         found.extend(self.raft.links().conditions.lock().clone());
         found.extend(self.peers.conditions(status.leader));
         found.extend(snapshot.meta().azure_hold.map(conditions::azure_hold));

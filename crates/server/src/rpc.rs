@@ -181,7 +181,7 @@ impl Api {
                 peer::forward_response::Answer::TargetsChecked(berth_proto::v1::DiagnoseResponse { checks })
             }
             Some(peer::forward_request::Call::ReadActivity(no)) => {
-                peer::forward_response::Answer::Activity(self.own_activity(MigrationNo(no)))
+                peer::forward_response::Answer::Activity(Box::pin(self.own_activity(MigrationNo(no))).await)
             }
             Some(peer::forward_request::Call::Probe(request)) => {
                 peer::forward_response::Answer::Probe(self.doctor.probe(request).await?)

@@ -24,6 +24,8 @@ use crate::{observations, present, prompt};
 pub(super) const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Number of polls after which the command stops waiting for automatic completion.
 const IDLE_POLLS_MAX: u32 = 5;
+/// Number of polls for which the command waits until the leader has told stragglers from revoked members.
+const UNCHECKED_POLLS_MAX: u32 = 10;
 /// Number of polls between two searches for a blocker.
 const BLOCKER_POLLS: u32 = 3;
 /// Number of polls without progress after which the command explains any other wait.
@@ -53,6 +55,7 @@ pub(super) async fn run(
     screen.print_closing()?;
     let mut polls = 0;
     let mut idle_polls = 0;
+    let mut unchecked_polls = 0;
     let mut stalled_polls = 0;
     let mut counts = None;
     let mut explained = None;
@@ -116,7 +119,11 @@ pub(super) async fn run(
             }
         }
         idle_polls = if awaits_auto_completion(&migration) { idle_polls + 1 } else { 0 };
-        if has_stopped(&migration) || idle_polls == IDLE_POLLS_MAX {
+        // After an election, revoked members count as stragglers until the new leader has read their enrollments.
+        let has_stragglers = migration.outcomes.unwrap_or_default().stragglers > 0;
+        if has_stragglers && migration.revoked.is_none() && unchecked_polls < UNCHECKED_POLLS_MAX {
+            unchecked_polls += 1;
+        } else if has_stopped(&migration) || idle_polls == IDLE_POLLS_MAX {
             break migration;
         }
         tokio::time::sleep(POLL_INTERVAL).await;

@@ -76,6 +76,8 @@ pub struct PeerLinks {
     pub conditions: Mutex<Vec<berth_proto::v1::Condition>>,
     /// The retired devices of full places, if this node leads. The monitor updates them, and `Hello` reports them.
     pub retired_devices: Mutex<Vec<berth_proto::v1::RetiredDevices>>,
+    /// The revoked devices that migrations count as unreachable, if this node leads. They are shared in the same way.
+    pub revoked_unreachable: Mutex<Vec<berth_proto::internal::RevokedCount>>,
     /// The ID of the leader if its entries do not commit. The monitor updates it.
     pub stalled_leader: Mutex<Option<u64>>,
     /// True while the client runtime makes no progress. The watchdog updates it.
@@ -167,6 +169,7 @@ impl PeerLinks {
             stalled_leader: Mutex::default(),
             conditions: Mutex::default(),
             retired_devices: Mutex::default(),
+            revoked_unreachable: Mutex::default(),
             has_blocked_clients: AtomicBool::new(false),
             has_hung_sync: AtomicBool::new(false),
             is_stopping: AtomicBool::new(false),

@@ -268,6 +268,7 @@ impl PeerService for PeerPort {
             security: self.links.security.lock().clone(),
             conditions: self.links.conditions.lock().clone(),
             retired_devices: self.links.retired_devices.lock().clone(),
+            revoked_unreachable: self.links.revoked_unreachable.lock().clone(),
             applied: detector.applied().as_ref().map(wire::position),
             sample: detector.sample_for(caller.applied_index),
             branch: caller.applied_index.and_then(|index| self.links.view().branch_up_to(index)),

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use super::reasons::{
-    self, DEFERRED, DRIFT, ENROLLMENT_DISABLED, GROUP_WITHOUT_HOOK, NOT_ENROLLED, REGISTERING,
-    REGISTRATION_FAILED, SOURCE_MAY_BE_LOST,
+    self, DEFERRED, DRIFT, GROUP_WITHOUT_HOOK, NOT_ENROLLED, REGISTERING, REGISTRATION_FAILED,
+    SOURCE_MAY_BE_LOST,
 };
 use super::{CachedEnrollment, CheckRequest, GroupLever, Hindrance, MemberCheck, PollResult, RETRY_DELAY};
 use crate::reconcile::{ASSIGNING_TTL_MS, DriftClass, NoHubReason, ObservedIdentity, ObservedRegistration};
@@ -24,8 +24,8 @@ impl MemberCheck {
         let reason = match result {
             PollResult::Confirmed if is_forward_at_target => return self.settle(),
             // DPS refuses to register a device whose enrollment is disabled, so a nudge would only cost its connection.
-            PollResult::NoHub(NoHubReason::Disabled) => return self.block(ENROLLMENT_DISABLED),
-            _ if self.is_disabled() => return self.block(ENROLLMENT_DISABLED),
+            PollResult::NoHub(NoHubReason::Disabled) => return self.block_as_disabled(),
+            _ if self.is_disabled() => return self.block_as_disabled(),
             // The device has slept through an evacuation, so it has no record, and need never register again.
             PollResult::NoHub(NoHubReason::Unassigned | NoHubReason::Unknown)
                 if self.is_found_at_target() && self.is_directed() =>
@@ -95,11 +95,11 @@ impl MemberCheck {
                 self.accept_enrollment();
             }
             // A revoked device never registers again, so the rollback would wait for ever. Its identity decides.
-            _ if self.member.is_disabled && self.is_disabled() => {
+            _ if self.is_locked_out() => {
                 self.send(CheckRequest::ReadIdentity(self.member.source));
             }
-            PollResult::NoHub(NoHubReason::Disabled) => self.block(ENROLLMENT_DISABLED),
-            _ if self.is_disabled() => self.block(ENROLLMENT_DISABLED),
+            PollResult::NoHub(NoHubReason::Disabled) => self.block_as_disabled(),
+            _ if self.is_disabled() => self.block_as_disabled(),
             // An immediate rollback has switched lookups, but DPS still has the device at another hub. Calls to it fail
             // until it registers again.
             PollResult::Drift(drift) if drift.theirs.hub.is_some() => {
@@ -150,7 +150,7 @@ impl MemberCheck {
             return self.accept_enrollment();
         }
         if self.is_disabled() {
-            return self.block(ENROLLMENT_DISABLED);
+            return self.block_as_disabled();
         }
         self.await_return(reasons::NOT_AT_SOURCE);
     }

@@ -99,8 +99,9 @@ hindrances! {
     pub QUEUE_NOT_EMPTY = "it is connected, and has yet to receive its queued messages";
     pub TWIN_WAITS = "Berth has yet to restore the twin that it left at its destination; the leader will retry";
     pub IDENTITY_REFUSED = "its hub refuses to show its twin and its identity, so it may be revoked; run `berth doctor`, and restore Berth's access to that hub";
-    pub ENROLLMENT_DISABLED = "its enrollment is disabled, so DPS refuses to register it; enable the enrollment, unless the device is revoked";
-    pub REVOKED = "its identity is disabled, so Berth does not redirect it; if it is revoked, disable its enrollment too; to let it move, enable the identity; if its hub is lost, enable any copy and run `berth device assign ID --status assigned`";
+    pub ENROLLMENT_DISABLED = "its enrollment is disabled, so DPS refuses to register it";
+    pub REVOKED = "its identity is disabled, so Berth does not redirect it; if it is revoked, disable its enrollment too; only if it is meant to return, enable the identity; if its hub is lost, enable any copy and run `berth device assign ID --status assigned`";
+    pub LOCKED_OUT = "it is revoked, so the migration does not wait for it";
     pub SOURCE_MAY_BE_LOST = "its last registration failed; if the source hub is down, evacuate it again with --source-lost";
     pub CANNOT_DELETE = "DPS refuses to delete its registration record; give the scope's credential RegistrationStatusWrite";
     pub TWIN_NOT_CARRIED = "DPS does not carry its twin, because its policy resets it or no registration names its hub";
@@ -126,6 +127,13 @@ pub(super) fn not_returned(no: MigrationNo) -> Hindrance {
          nudge {no} --method METHOD`, or let lookups follow it with `berth migrate rollback {no} --follow`"
     );
     Hindrance::worded(NOT_RETURNED, summary)
+}
+
+/// A revocation disables the enrollment some seconds before the mapping, so the history must not keep this advice.
+pub(super) fn enrollment_disabled() -> Hindrance {
+    ENROLLMENT_DISABLED.because(
+        "to lock it out, run `berth device revoke ID --reason TEXT`; only if it is meant to return, enable the enrollment",
+    )
 }
 
 /// The hindrance has the kind of the loss.

@@ -14,12 +14,14 @@ use std::time::Duration;
 use berth_core::migration::{Migration, Phase};
 use berth_core::{DeviceId, MigrationNo, Scope, ScopeNo, Topology};
 use berth_reconcile::{Term, Verifier};
+use berth_store::machine::Snapshot;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use self::ended::SharedCalls;
 use self::search::Search;
+use crate::status::revoked::RevokedMembers;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -59,6 +61,7 @@ impl Stage {
 pub struct UninstructedArrivals {
     term: Arc<Term>,
     verifier: Verifier,
+    revoked: Arc<RevokedMembers>,
     shared: SharedCalls,
     /// The scopes in which a migration's last look has ended.
     cleared: Mutex<BTreeSet<(MigrationNo, ScopeNo, Stage)>>,
@@ -71,10 +74,11 @@ pub struct UninstructedArrivals {
 }
 
 impl UninstructedArrivals {
-    pub fn new(term: Arc<Term>, verifier: Verifier) -> Self {
+    pub fn new(term: Arc<Term>, verifier: Verifier, revoked: Arc<RevokedMembers>) -> Self {
         Self {
             term,
             verifier,
+            revoked,
             shared: SharedCalls::default(),
             cleared: Mutex::default(),
             blind: Mutex::default(),
@@ -84,10 +88,20 @@ impl UninstructedArrivals {
     }
 
     /// Returns true while a rollback or a cancellation must not finalize its members, because some may be at the target.
-    pub fn holds(&self, topology: &Topology, migration: &Migration) -> bool {
-        let Some(stage @ Stage::LastLook { .. }) = Stage::of(migration) else { return false };
+    pub fn holds(&self, snapshot: &Snapshot, migration: &Migration) -> bool {
+        let Some(stage @ Stage::LastLook { .. }) = self.stage(snapshot, migration) else { return false };
         let cleared = self.cleared.lock();
-        scopes_of(topology, migration).any(|scope| !cleared.contains(&(migration.head.no, scope.no, stage)))
+        scopes_of(snapshot.topology(), migration)
+            .any(|scope| !cleared.contains(&(migration.head.no, scope.no, stage)))
+    }
+
+    /// A rollback that ends without its revoked members first needs a last look that a failure can hold. It would
+    /// otherwise abandon a member that a pointed group has just sent to the target.
+    fn stage(&self, snapshot: &Snapshot, migration: &Migration) -> Option<Stage> {
+        match Stage::of(migration)? {
+            Stage::Returning => Stage::of(&self.revoked.omit(snapshot, migration).migration),
+            stage => Some(stage),
+        }
     }
 
     /// Returns true if a look would find the arrival of a straggler.
@@ -125,7 +139,7 @@ impl UninstructedArrivals {
         let snapshot = self.term.directory.newest();
         let mut wanted = BTreeMap::new();
         for migration in snapshot.migrations().iter() {
-            let Some(stage) = Stage::of(migration) else { continue };
+            let Some(stage) = self.stage(&snapshot, migration) else { continue };
             wanted.extend(
                 scopes_of(snapshot.topology(), migration).map(|scope| ((migration.head.no, scope.no), stage)),
             );

@@ -21,6 +21,9 @@ pub(super) fn step_reason(migration: &Migration, action: &MigrationAction) -> St
             confirmations(migration, tally.at_target())
         ),
         MigrationAction::Settle => confirmations(migration, migration.live_population()),
+        MigrationAction::Complete { stragglers_max: revoked @ 1.. } => {
+            format!("automatic: nothing is left but {}", counted(*revoked, "revoked member"))
+        }
         MigrationAction::Complete { .. } if is_cut_over => format!(
             "automatic, {} min after the last flip: {}",
             ROLLBACK_WINDOW_SECONDS / 60,

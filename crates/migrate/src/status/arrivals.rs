@@ -11,6 +11,7 @@ use berth_reconcile::Leader;
 use parking_lot::Mutex;
 
 use super::quota_waits::QuotaWaits;
+use super::revoked::RevokedMembers;
 
 const SAMPLES_MAX: usize = 200;
 const FIRST_INTERVAL_MS: u64 = 1_000;
@@ -76,12 +77,13 @@ impl ArrivalHistory {
 pub struct Arrivals {
     leader: Arc<Leader>,
     quota_waits: Arc<QuotaWaits>,
+    revoked: Arc<RevokedMembers>,
     histories: Mutex<BTreeMap<MigrationNo, ArrivalHistory>>,
 }
 
 impl Arrivals {
-    pub fn new(leader: Arc<Leader>, quota_waits: Arc<QuotaWaits>) -> Self {
-        Self { leader, quota_waits, histories: Mutex::default() }
+    pub fn new(leader: Arc<Leader>, quota_waits: Arc<QuotaWaits>, revoked: Arc<RevokedMembers>) -> Self {
+        Self { leader, quota_waits, revoked, histories: Mutex::default() }
     }
 
     /// Returns `None` unless the migration has started, and is not ending.
@@ -105,7 +107,8 @@ impl Arrivals {
                 *history = first();
             }
             let was_stalled = history.is_stalled;
-            history.record(now, count, work, self.awaits_only_devices(migration));
+            let awaited = self.revoked.omit(&snapshot, migration).migration;
+            history.record(now, count, work, self.awaits_only_devices(&awaited));
             if history.is_stalled && !was_stalled {
                 tracing::warn!(
                     migration = migration.head.no.0,

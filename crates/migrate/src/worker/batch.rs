@@ -11,7 +11,7 @@ use berth_core::member_check::{
     CachedEnrollment, CheckAction, CheckFailure, CheckObservation, CheckRequest, GROUP_ELSEWHERE, KnownHubs,
     LeaderKnowledge, MemberCheck,
 };
-use berth_core::reconcile::DPS_LAG_MS;
+use berth_core::reconcile::{DPS_LAG_MS, ObservedRegistration};
 use berth_core::risk::RiskKinds;
 use berth_core::{
     DeviceId, Epoch, EvidenceSource, HubNo, MemberEvent, MemberUpdate, MigrationAction, Outcome,
@@ -157,6 +157,7 @@ impl BatchRunner<'_> {
                 | CheckRequest::ConfirmEmptyQueue(_)
                 | CheckRequest::WriteEnrollment => break,
                 CheckRequest::ReadEnrollment => {
+                    let began_at = term.clock.monotonic();
                     let result = moves
                         .steps
                         .read_member_enrollment(
@@ -168,6 +169,18 @@ impl BatchRunner<'_> {
                         .await;
                     result.map(|(observation, update)| {
                         job.update = update;
+                        if job.member.state.is_disabled
+                            && let CheckObservation::Enrollment(observed) = &observation
+                        {
+                            let is_disabled = observed.registration == ObservedRegistration::Disabled;
+                            moves.revoked.record(
+                                self.migration.no,
+                                device,
+                                epoch,
+                                Some(is_disabled),
+                                began_at,
+                            );
+                        }
                         observation
                     })
                 }

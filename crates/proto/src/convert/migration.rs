@@ -459,6 +459,7 @@ pub fn migration_message(topology: &Topology, migration: &Migration) -> v1::Migr
         source_cordoned: Some(
             spec.cordons_source && source_state(topology, spec) == Some(PlaceState::Cordoned),
         ),
+        revoked: None,
     }
 }
 

@@ -3,8 +3,10 @@
 //! A cut-over switches the mapping of a revoked member, which never follows. The remedy for that drift is to make the
 //! device register again, which would readmit it.
 
-use berth_core::Status;
-use berth_core::reconcile::{Drift, DriftClass, Evidence, ObservedIdentity, ObservedRegistration};
+use berth_core::reconcile::{
+    Drift, DriftClass, Evidence, ObservedIdentity, ObservedRegistration, VerifyTrigger,
+};
+use berth_core::{DeviceId, Mapping, Status};
 
 use super::Verifier;
 use crate::azure::gate::Priority;
@@ -39,6 +41,22 @@ impl Verifier {
                 return false;
             }
         }
+        self.is_barred_from_dps(device, mapping, priority).await
+    }
+
+    /// Returns true if both the mapping and the enrollment are known to be disabled.
+    pub(super) async fn is_barred_from_dps(
+        &self,
+        device: &DeviceId,
+        mapping: &Mapping,
+        priority: Priority,
+    ) -> bool {
+        if mapping.status != Status::Disabled {
+            return false;
+        }
+        let Ok(query) = self.ids.device_query(VerifyTrigger::Background, device, mapping.epoch) else {
+            return false;
+        };
         let enrollment = self.term.azure.enrollment(&query.scope, &query.registration, priority).await;
         matches!(enrollment, Ok(Some(record)) if record.state == ObservedRegistration::Disabled)
     }

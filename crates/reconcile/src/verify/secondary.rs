@@ -63,6 +63,11 @@ impl Verifier {
                 Err(error) => return Err(error),
             }
         }
+        // A revoked device can neither use this identity nor get another, so nothing is left to do.
+        let is_closed = match mapping.filter(|_| status == Some(Status::Disabled)) {
+            Some(mapping) => Box::pin(self.is_barred_from_dps(device, mapping, priority)).await,
+            None => false,
+        };
         if self.term.mapping(device)?.map(|now| now.epoch) != mapping.map(|verified| verified.epoch) {
             return Err(QueryError::superseded());
         }
@@ -77,9 +82,6 @@ impl Verifier {
             mapping.map(|mapping| directory_side(&self.term.directory.newest(), mapping)).unwrap_or_default();
         // The device may not use this identity, so a pending entry has no status that could be adopted.
         let shown = if class == DriftClass::Pending { None } else { status };
-        // A revoked device cannot use this identity, so nothing is left to do.
-        let is_closed = status == Some(Status::Disabled)
-            && mapping.is_some_and(|mapping| mapping.status == Status::Disabled);
         let drift = status.filter(|_| !is_closed).map(|_| Drift {
             class,
             ours,

@@ -18,18 +18,6 @@ const LEADER_TIMEOUT: Duration = Duration::from_secs(1);
 pub(crate) const QUEUED: Hindrance =
     Hindrance::new("DEFERRED", "its enrollment update is queued behind the DPS, hub and --rate limits");
 
-/// True if the migration still waits for this device, in either direction.
-pub(crate) fn is_pending(migration: &Migration, mapping: &Mapping) -> bool {
-    let Some(member) = mapping.member.filter(|member| member.migration == migration.head.no) else {
-        return false;
-    };
-    let is_at_target = mapping.hub == Some(member.target);
-    match migration.head.phase {
-        Phase::RollingBack => is_at_target || member.is_instructed,
-        _ => member.wave.0 < migration.head.released && !(is_at_target && member.is_settled),
-    }
-}
-
 /// True if a cut-over has yet to direct this pending member to its target. Its phase does not show that.
 pub(crate) fn is_queued(migration: &Migration, mapping: &Mapping) -> bool {
     migration.spec.mode == Mode::CutOver

@@ -30,7 +30,7 @@ pub(crate) struct Counts {
 }
 
 impl Api {
-    /// Converts a migration of `snapshot` to its message.
+    /// Converts a migration of `snapshot` to its message. Its counts may omit the revoked members.
     pub(crate) async fn describe(
         &self,
         snapshot: &Snapshot,
@@ -60,14 +60,21 @@ impl Api {
             });
             counts = task.await?.map_err(|damage| data_loss(&damage))?;
         }
+        let stored = snapshot.migrations().get(no).unwrap_or(migration);
         for (index, (without_dps, unsettled)) in counts.waves {
+            let omitted = finalized_at_target(stored, index) - finalized_at_target(migration, index);
             if let Some(wave) = message.waves.get_mut(index) {
                 wave.without_dps += without_dps;
-                wave.let_go_unsettled = unsettled;
+                wave.let_go_unsettled = unsettled.saturating_sub(omitted);
             }
         }
         Ok(message)
     }
+}
+
+fn finalized_at_target(migration: &Migration, wave: usize) -> u64 {
+    let pairs = migration.waves.get(wave).into_iter().flat_map(|wave| wave.pairs.values());
+    pairs.map(|counts| counts.finalized_at_target).sum()
 }
 
 impl Counts {

@@ -137,6 +137,8 @@ impl Api {
         for migration in snapshot.migrations().open() {
             let no = migration.head.no;
             let blocker = self.migrator.verdict(snapshot, migration).await.blocker.map(risk_message);
+            let awaited = self.migrator.without_revoked(snapshot, migration);
+            let migration = awaited.as_ref().map_or(migration, |awaited| &awaited.migration);
             // A migration that waits for a command, such as its next release, shows that instead.
             let stalled = self.migrator.arrivals(no).is_some_and(|history| history.is_stalled)
                 && awaited_command(&migration_message(snapshot.topology(), migration)).is_none();

@@ -7,6 +7,7 @@ use berth_core::migration::{Migration, Phase};
 use berth_core::{Timestamp, Topology, counted};
 use berth_io::az;
 use berth_migrate::MoveProblems;
+use berth_proto::internal::RevokedCount;
 use berth_proto::kinds::ConditionKind;
 use berth_proto::v1::Condition;
 use berth_store::machine::Snapshot;
@@ -24,9 +25,18 @@ const HUBS_MAX: usize = 20;
 const OUTAGES_MAX: usize = 100;
 
 /// Reports each open migration with unreachable devices, and the newest of the ended ones. One condition counts the rest.
-pub(super) fn migration_conditions(snapshot: &Snapshot, now: Timestamp) -> Vec<Condition> {
-    let counts =
-        snapshot.migrations().iter().map(|migration| (migration, migration.unreachable(snapshot.topology())));
+pub(super) fn migration_conditions(
+    snapshot: &Snapshot,
+    revoked: &[RevokedCount],
+    now: Timestamp,
+) -> Vec<Condition> {
+    let counts = snapshot.migrations().iter().map(|migration| {
+        let revoked = revoked
+            .iter()
+            .find(|count| count.migration == migration.head.no.0)
+            .map_or(0, |count| count.devices);
+        (migration, migration.unreachable(snapshot.topology()).saturating_sub(revoked))
+    });
     let (mut ended, open): (Vec<_>, Vec<_>) = counts
         .filter(|(_, devices)| *devices > 0)
         .partition(|(migration, _)| migration.head.phase.is_terminal());

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use berth_consensus::raft::{Clock, MemberStatus, NodeStatus, RaftNode};
+use berth_proto::internal::RevokedCount;
 use berth_proto::kinds::ConditionKind;
 use berth_proto::v1::{Condition, NodeSecurity, RetiredDevices};
 use futures_util::future::join_all;
@@ -33,6 +34,7 @@ struct Contact {
     security: Option<NodeSecurity>,
     conditions: Vec<Condition>,
     retired_devices: Vec<RetiredDevices>,
+    revoked_unreachable: Vec<RevokedCount>,
 }
 
 impl Peers {
@@ -52,6 +54,7 @@ impl Peers {
                 security: None,
                 conditions: Vec::new(),
                 retired_devices: Vec::new(),
+                revoked_unreachable: Vec::new(),
             };
             let last = self.0.lock().get(&member.id).unwrap_or(&new).clone();
             let contact = match hello {
@@ -62,6 +65,7 @@ impl Peers {
                     security: hello.security,
                     conditions: hello.conditions,
                     retired_devices: hello.retired_devices,
+                    revoked_unreachable: hello.revoked_unreachable,
                     isolated: if hello.isolated { last.isolated.saturating_add(1) } else { 0 },
                     is_forked: hello.forked,
                     is_stalled: hello.stalled,
@@ -94,6 +98,11 @@ impl Peers {
     /// Returns the leader's counts, if that is a peer.
     pub(super) fn retired_devices(&self, leader: Option<u64>) -> Vec<RetiredDevices> {
         leader.and_then(|id| Some(self.0.lock().get(&id)?.retired_devices.clone())).unwrap_or_default()
+    }
+
+    /// Returns the leader's counts, if that is a peer.
+    pub(super) fn revoked_unreachable(&self, leader: Option<u64>) -> Vec<RevokedCount> {
+        leader.and_then(|id| Some(self.0.lock().get(&id)?.revoked_unreachable.clone())).unwrap_or_default()
     }
 
     pub(super) fn health(

@@ -51,6 +51,11 @@ impl WriteContext {
         &self.envelope.reason
     }
 
+    pub(crate) fn with_request_id(mut self, id: Option<RequestId>) -> Self {
+        self.envelope.request_id = id;
+        self
+    }
+
     /// Builds a proposal without a request ID, for a step that is safe to repeat.
     pub(super) fn proposal_without_id(&self, command: Command) -> Proposal {
         Proposal { request_id: None, ..self.proposal(command) }

@@ -1,5 +1,6 @@
 //! `MigrationService`: operator commands for migrations. The automatic steps are in `berth_migrate`.
 
+mod completion;
 mod consent;
 mod members;
 mod moves;
@@ -23,6 +24,7 @@ use berth_proto::internal::MigrationActivity;
 use berth_proto::{PlanToken, v1};
 use berth_store::machine::{Snapshot, ViewQuery};
 use futures_util::StreamExt;
+use futures_util::future::try_join_all;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::Api;
@@ -128,8 +130,8 @@ impl Api {
         let find =
             |snapshot: &Snapshot| snapshot.migrations().get(no).cloned().ok_or_else(|| unknown_migration(no));
         let (fresh, migration) = self.directory.find(consistency, find).await?;
-        let MigrationActivity { rollback_idle, awaited_quota } = self.activity(&migration).await;
-        let migration = self.describe(&fresh.snapshot, &migration).await?;
+        let (migration, activity) = self.describe_live(&fresh.snapshot, &migration).await?;
+        let MigrationActivity { rollback_idle, awaited_quota, .. } = activity;
         let header = Some(self.header(&fresh));
         Ok(Response::new(v1::GetMigrationResponse {
             header,
@@ -173,10 +175,11 @@ impl Api {
         let has_more = page.len() > count as usize;
         page.truncate(count as usize);
         let last = page.last().map(|migration| migration.head.no).filter(|_| has_more);
-        let mut migrations = Vec::with_capacity(page.len());
-        for migration in page {
-            migrations.push(self.describe(&fresh.snapshot, migration).await?);
-        }
+        // A silent leader delays the whole page only once.
+        let reports =
+            try_join_all(page.into_iter().map(|migration| self.describe_live(&fresh.snapshot, migration)))
+                .await?;
+        let migrations = reports.into_iter().map(|(migration, _)| migration).collect();
         Ok(Response::new(v1::ListMigrationsResponse {
             header: Some(self.header(&fresh)),
             migrations,
@@ -253,15 +256,6 @@ impl Api {
     ) -> Result<Response<v1::RollBackMigrationResponse>, Status> {
         step_handler!(self, request -> RollBackMigrationResponse, accept: |request: &v1::RollBackMigrationRequest| {
             MigrationAction::RollBack { at_once: request.at_once }
-        })
-    }
-
-    pub(super) async fn complete_migration(
-        &self,
-        request: Request<v1::CompleteMigrationRequest>,
-    ) -> Result<Response<v1::CompleteMigrationResponse>, Status> {
-        step_handler!(self, request -> CompleteMigrationResponse: |request: &v1::CompleteMigrationRequest| {
-            MigrationAction::Complete { stragglers_max: request.stragglers_max }
         })
     }
 
@@ -348,13 +342,17 @@ impl Api {
         command: Command,
     ) -> Result<(v1::ResponseHeader, Option<v1::Migration>), ApiError> {
         let (header, outcome) = self.execute(write, command).await?;
-        let Outcome::MigrationStepped { migration, .. } = &outcome else {
-            return Err(unexpected_outcome(&outcome));
+        Ok((header, self.stepped_migration(&outcome).await?))
+    }
+
+    async fn stepped_migration(&self, outcome: &Outcome) -> Result<Option<v1::Migration>, ApiError> {
+        let Outcome::MigrationStepped { migration, .. } = outcome else {
+            return Err(unexpected_outcome(outcome));
         };
         let snapshot = self.directory.newest();
         match snapshot.migrations().get(*migration) {
-            Some(migration) => Ok((header, Some(self.describe(&snapshot, migration).await?))),
-            None => Ok((header, None)),
+            Some(migration) => Ok(Some(self.describe_live(&snapshot, migration).await?.0)),
+            None => Ok(None),
         }
     }
 

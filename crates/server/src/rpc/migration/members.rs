@@ -3,9 +3,9 @@
 use std::collections::BTreeSet;
 
 use berth_consensus::directory::data_loss;
-use berth_core::member_check::{MoveState, RETIRED};
+use berth_core::member_check::{LOCKED_OUT, MoveState, RETIRED};
 use berth_core::migration::TwinFate;
-use berth_core::{ChunkNo, HubNo, Mapping, MigrationNo};
+use berth_core::{ChunkNo, HubNo, Mapping, MigrationNo, Status};
 use berth_edge::listener::Holder;
 use berth_edge::scan_pool;
 use berth_migrate::twin_fate;
@@ -17,7 +17,7 @@ use berth_store::machine::{RowDamage, Snapshot};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::{parse_migration_name, unknown_migration};
-use crate::diagnose::blocked::{QUEUED, is_pending, is_queued};
+use crate::diagnose::blocked::{QUEUED, is_queued};
 use crate::rpc::Api;
 use crate::rpc::list::parse_token;
 use crate::rpc::scan::ScanCursor;
@@ -33,7 +33,8 @@ const HINDRANCE_BYTES: usize = 400;
 
 struct MemberRow {
     member: v1::MigrationMember,
-    is_pending: bool,
+    /// Only the leader knows its reason.
+    needs_reason: bool,
     is_queued: bool,
 }
 
@@ -102,11 +103,15 @@ impl Api {
         let credentials = BTreeSet::from_iter(hubs.map(|hub| hub.no));
         let task = move || scan_members(&snapshot, no, &filter, &credentials, cursor, count as usize);
         let (mut members, next) = scan_pool::run(task).await?.map_err(|damage| data_loss(&damage))?;
-        let pending = members.iter_mut().filter(|row| row.is_pending).map(|row| &mut row.member).collect();
+        let pending = members.iter_mut().filter(|row| row.needs_reason).map(|row| &mut row.member).collect();
         self.add_block_reasons(pending).await;
         for row in members.iter_mut().filter(|row| row.is_queued && row.member.hindrance.is_empty()) {
             row.member.hindrance = QUEUED.to_string();
             row.member.hindrance_kind = QUEUED.kind.to_owned();
+        }
+        // Its straggler reason would say that a revoked device has yet to register.
+        for row in members.iter_mut().filter(|row| row.member.hindrance_kind == LOCKED_OUT.kind) {
+            row.member.set_straggler_reason(v1::StragglerReason::Unspecified);
         }
         let members = Vec::from_iter(members.into_iter().map(|row| row.member));
         let next_page_token = self.next_token(&holder, &fresh, pin, next, hash)?;
@@ -175,16 +180,20 @@ fn scan_members(
                     member.hindrance = RETIRED.to_string();
                     member.hindrance_kind = RETIRED.kind.to_owned();
                     bytes += prost::Message::encoded_len(&member) + 4;
-                    members.push(MemberRow { member, is_pending: false, is_queued: false });
+                    members.push(MemberRow { member, needs_reason: false, is_queued: false });
                 }
             } else if let Some(mut member) = message.filter(|member| filter.matches(member)) {
                 let destination = |mapping: &Mapping| snapshot.migrations().hub_to_register_at(mapping);
-                let is_pending = mapping.as_ref().is_some_and(|mapping| is_pending(migration, mapping));
+                let is_pending = mapping.as_ref().is_some_and(|mapping| migration.is_pending(mapping));
                 let awaits_update = |mapping: &Mapping| {
                     (mapping.is_retired() || is_queued(migration, mapping))
                         && has_dps(snapshot, device, mapping)
                 };
                 let is_queued = is_pending && mapping.as_ref().is_some_and(awaits_update);
+                // A straggler may be revoked.
+                let is_disabled = mapping.as_ref().is_some_and(|mapping| mapping.status == Status::Disabled);
+                let needs_reason =
+                    is_pending || (is_disabled && outcome.is_some_and(|outcome| outcome.is_straggler()));
                 let must_move = |mapping: &Mapping| is_pending && destination(mapping) != mapping.hub;
                 let mapping = mapping.filter(must_move);
                 if let Some(reason) =
@@ -194,10 +203,10 @@ fn scan_members(
                     member.hindrance_kind = reason.kind.to_owned();
                 }
                 bytes += prost::Message::encoded_len(&member) + 4;
-                if is_pending {
+                if needs_reason {
                     bytes += HINDRANCE_BYTES;
                 }
-                members.push(MemberRow { member, is_pending, is_queued });
+                members.push(MemberRow { member, needs_reason, is_queued });
             }
         }
         cursor = ScanCursor { page: cursor.page + 1, row: 0 };

@@ -93,7 +93,7 @@ impl Api {
         let migration = fresh.snapshot.migrations().get(no).ok_or_else(|| unknown_migration(no))?;
         let response = v1::WatchMigrationResponse {
             header: Some(self.header(&fresh)),
-            migration: Some(self.describe(&fresh.snapshot, migration).await?),
+            migration: Some(self.describe_live(&fresh.snapshot, migration).await?.0),
         };
         Ok(((migration.head.phase, migration.head.revision), response))
     }

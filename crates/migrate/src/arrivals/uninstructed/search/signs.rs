@@ -331,7 +331,8 @@ impl<'a> Look<'a> {
     /// Fails if the migration has entered another stage, which needs a look of its own.
     fn current_snapshot(&self) -> QueryResult<Snapshot> {
         let snapshot = self.term.directory.newest();
-        let stage = snapshot.migrations().get(self.search.no).and_then(Stage::of);
+        let migration = snapshot.migrations().get(self.search.no);
+        let stage = migration.and_then(|migration| self.search.uninstructed.stage(&snapshot, migration));
         if stage == Some(self.search.stage) { Ok(snapshot) } else { Err(QueryError::superseded()) }
     }
 
