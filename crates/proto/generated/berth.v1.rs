@@ -1083,7 +1083,8 @@ pub struct GetResponse {
     #[prost(enumeration = "Doubt", tag = "3")]
     pub doubt: i32,
     /// Host names of the hubs at which a move may have left or made a copy of the identity: the other hub of the device's
-    /// open move, and that of the evacuation that set its hub. Offline hubs are omitted.
+    /// open move, and that of the evacuation that set its hub. Offline hubs are omitted, and so is the source of a
+    /// handover once DPS has removed the identity there.
     #[prost(string, repeated, tag = "4")]
     pub copy_hubs: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     /// With SEEN_ELSEWHERE: the hub of that sighting, if the topology has it. Its identity may belong to another device.
