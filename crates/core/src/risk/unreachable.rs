@@ -55,7 +55,7 @@ impl Switch {
         let are_some_stuck = outlook.stuck > 0 && outlook.stuck < self.devices;
         if self.is_first && are_some_stuck {
             let text = format!(
-                "Berth cannot redirect {} of the members through DPS; they are unreachable until you move them yourself",
+                "Berth cannot redirect {} of the members through DPS; they are unreachable until you move them yourself; do not move a revoked device",
                 format_count(outlook.stuck)
             );
             risks.push(Risk { devices: outlook.stuck, ..Risk::new(RiskKind::Unreachable, text) });
@@ -70,7 +70,7 @@ impl Switch {
         let are_all_stuck = outlook.stuck > 0 && outlook.stuck >= self.devices;
         if self.is_first && are_all_stuck {
             return unbounded(
-                "until you move them to the target yourself, because Berth cannot redirect them through DPS",
+                "until you move them to the target yourself, because Berth cannot redirect them through DPS; do not move a revoked device",
             );
         }
         if outlook.is_dps_down {
