@@ -9,8 +9,25 @@ pub const STATUS_WARNING: &str = "Azure is unchanged, and the next lookup or swe
 pub const REMOVAL_WARNING: &str = "Azure is unchanged, and the next sweep adds back each device that DPS still has; to \
     retire a device, first delete its enrollment, its registration and its identity; to bar one, run `berth device revoke ID --reason TEXT` instead";
 
-/// Returns advice if a revoked device has an enabled identity at another hub.
-pub fn for_copy(record: &v1::DriftRecord) -> Option<String> {
+/// Returns advice if a revoked device has an enabled identity.
+pub fn for_revoked(record: &v1::DriftRecord) -> Option<String> {
+    for_copy(record).or_else(|| for_open_identity(record))
+}
+
+fn for_open_identity(record: &v1::DriftRecord) -> Option<String> {
+    let hub = &record.theirs.as_ref()?.hub;
+    let is_revoked = record.ours.as_ref()?.status() == v1::MappingStatus::Disabled;
+    if record.class() != v1::DriftClass::Disabled || !is_revoked || hub.is_empty() {
+        return None;
+    }
+    Some(format!(
+        "`{}` is disabled, but {hub} may still admit it; repeat its revocation with `berth device revoke --reason TEXT {}`",
+        record.device_id,
+        shell::operand(&record.device_id),
+    ))
+}
+
+fn for_copy(record: &v1::DriftRecord) -> Option<String> {
     let ours = record.ours.as_ref()?;
     let copy = record.theirs.as_ref()?;
     let is_revoked = ours.status() == v1::MappingStatus::Disabled;

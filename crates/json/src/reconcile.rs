@@ -23,7 +23,7 @@ documents! {
         /// True if `theirs` is a second identity, and not the device's registration.
         second_identity: bool = record.second_identity,
         /// Set if the device is disabled and the second identity is not.
-        advice: Option<String> = azure_advice::for_copy(record),
+        advice: Option<String> = azure_advice::for_revoked(record),
         since: Option<String> = time(record.since),
         scope: Option<String> = text(&record.scope),
         resolutions: Vec<Name<v1::DriftResolution>> = each(&record.resolutions, |how| Name::new(*how)),

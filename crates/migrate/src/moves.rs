@@ -53,7 +53,7 @@ impl Moves {
     pub fn new(leader: Arc<Leader>, doctor: &Arc<Doctor>) -> Arc<Self> {
         let Leader { term, ids, health, verifier, .. } = &*leader;
         let reasons = Arc::new(Reasons::new(Arc::clone(term)));
-        let revoked = Arc::new(RevokedMembers::new(Arc::clone(term), ids.clone()));
+        let revoked = Arc::new(RevokedMembers::new(Arc::clone(term), ids.clone(), verifier.clone()));
         let rollbacks = Arc::new(IdleRollbacks::new(Arc::clone(term)));
         let quota_waits = Arc::new(QuotaWaits::new(Arc::clone(term)));
         let disconnects = Disconnects::new(Arc::clone(term), ids.clone(), health.clone(), verifier.clone());

@@ -116,7 +116,7 @@ pub use probes::outages::Outages;
 pub use reconciler::Reconciler;
 pub use reconciler::follower::exhausted_scope_hint;
 pub use reconciler::sweeps::StartSweepError;
-pub use revoke::Revocation;
+pub use revoke::{Revocation, Revoked};
 pub use sweep::compare::PLACEMENT_TTL_MS;
 pub use sweep::gaps::sweep_gaps;
 pub use sweep::plan::plan_sweep;

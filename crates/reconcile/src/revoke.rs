@@ -7,18 +7,20 @@
 //! 3. `assignments` waits for registrations that were under way, and `hubs` closes the hubs that they name.
 //! 4. `hubs` closes the copies.
 //! 5. `listing` asks for a repeat if these steps have shown a sign of a further enrollment.
+//! 6. After the caller has disabled the mapping, `records` stores a proven scope, and lists an open hub as drift.
 
 mod assignments;
 mod dps;
 mod hubs;
 mod listing;
+mod records;
 mod scopes;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use berth_core::{DeviceId, HubNo, Mapping, Topology};
+use berth_core::{DeviceId, HubNo, Mapping, RegistrationId, ScopeName, Topology};
 use berth_io::Secret;
 use berth_proto::convert::duration_message;
 use berth_proto::v1::revoked_place::Place;
@@ -46,16 +48,23 @@ pub struct Revocation<'a> {
     pub is_dry_run: bool,
 }
 
+pub struct Revoked {
+    /// DPS, followed by each hub that has the device or could not be read.
+    pub places: Vec<RevokedPlace>,
+    /// Set if the mapping has no scope, and exactly one has proved to have the device's enrollment.
+    enrollment: Option<(ScopeName, RegistrationId)>,
+}
+
 impl Revocation<'_> {
-    /// Returns DPS, followed by each hub that has the device or could not be read. It does not change the mapping.
-    pub async fn run(&self) -> QueryResult<Vec<RevokedPlace>> {
+    /// It does not change the mapping.
+    pub async fn run(&self) -> QueryResult<Revoked> {
         let term = &self.leader.term;
         if let Some(delay) = term.azure.write_delay().filter(|_| !self.is_dry_run) {
             term.azure.sleep(delay).await?;
         }
         let began_ms = term.clock.now_ms();
         let mut own = self.own_hubs().await?;
-        let home = self.home_scope(&own);
+        let home = self.home_scope();
         // A DPS instance that hangs must not keep the device connected.
         let close_home = OptionFuture::from(home.map(|scope| self.close_scope(scope, None)));
         let (at_home, mut found) = tokio::join!(close_home, self.close_own(&own));
@@ -89,6 +98,7 @@ impl Revocation<'_> {
         let is_located = traces.is_located || is_enrolled;
         let copies = self.close_copies(&own, &credentials(&scopes, &found), is_located).await;
 
+        let enrollment = only_proven(&scopes);
         let mut places = self.renew_listings(&scopes, &found, &copies);
         places.extend(scopes.into_iter().flat_map(|scope| scope.places));
         self.add_unread_ways(&mut places, &own, is_enrolled, lacks_identity).await;
@@ -96,7 +106,7 @@ impl Revocation<'_> {
         places.extend(copies.into_iter().map(|copy| copy.place));
         term.cache.forget_finding(self.device);
         term.cache.forget_enrollment(self.device);
-        Ok(places)
+        Ok(Revoked { places, enrollment })
     }
 
     /// Returns the hubs at which an identity with the device's ID is the device's.
@@ -124,6 +134,12 @@ impl Revocation<'_> {
     fn disabled(&self, what: &str) -> String {
         format!("{} {what}", if self.is_dry_run { "would disable" } else { "disabled" })
     }
+}
+
+fn only_proven(scopes: &[dps::ScopeResult<'_>]) -> Option<(ScopeName, RegistrationId)> {
+    let mut proven =
+        scopes.iter().filter_map(|result| Some((result.scope.name.clone(), result.proven.clone()?)));
+    proven.next().filter(|_| proven.next().is_none())
 }
 
 /// Returns the keys and thumbprints of the device's enrollments and identities.

@@ -28,6 +28,7 @@ mod hub_loss;
 mod hub_search;
 mod identities;
 mod marks;
+mod open_identity;
 mod operator;
 mod placement;
 pub mod priority;

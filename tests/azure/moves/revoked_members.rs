@@ -4,10 +4,10 @@ use berth_azure::IfMatch;
 use berth_azure::dps::ProvisioningStatus;
 use berth_azure::hub::DeviceStatus;
 use berth_client::v1::{self, MigrationPhase};
-use berth_emulator::Clock as _;
+use berth_emulator::{Clock as _, Command};
 
 use crate::bed::helpers::{A, B, units};
-use crate::bed::{AzureBed, DPS};
+use crate::bed::{AzureBed, DPS, fail};
 
 const HONEST: &str = "unit-000000";
 const STOLEN: &str = "unit-000001";
@@ -67,6 +67,11 @@ impl AzureBed {
         self.finish_sweep().await;
         let (_, after) = self.try_berth("reconcile drift").await;
         assert!(!before.contains(STOLEN) && !after.contains(STOLEN), "{before}\n{after}");
+    }
+
+    async fn lists_open_identity(&self) -> bool {
+        let (_, drift) = self.try_berth("reconcile drift").await;
+        drift.contains(&format!("berth device revoke --reason TEXT {STOLEN}"))
     }
 
     async fn assert_completion_is_refused(&self) {
@@ -322,5 +327,65 @@ async fn reopened_identity_is_drift_with_the_advice_to_revoke() {
     assert!(drift.contains(STOLEN), "{drift}");
     let (_, output) = bed.try_berth_in_time(&format!("reconcile device {STOLEN}")).await;
     assert!(output.contains("berth device revoke") && !output.contains("enable "), "{output}");
+    bed.stop().await;
+}
+
+/// The hub has refused the write of the revocation.
+async fn with_open_identity() -> AzureBed {
+    let bed = AzureBed::with_individuals(2).await;
+    bed.run(fail("hub.identity.put", 401, None, 1_000)).await;
+    bed.revoke_stolen().await;
+    bed.run(Command::ClearFaults).await;
+    bed
+}
+
+#[tokio::test]
+async fn open_identity_is_drift_until_the_revocation_is_repeated() {
+    let bed = with_open_identity().await;
+    assert!(bed.lists_open_identity().await);
+    bed.pass_minutes(2, 10).await;
+    bed.try_berth_in_time(&format!("reconcile device {STOLEN}")).await;
+    assert!(bed.lists_open_identity().await);
+    bed.finish_sweep().await;
+    assert!(bed.lists_open_identity().await);
+    assert_eq!(bed.mapping(STOLEN).await.status(), v1::MappingStatus::Disabled);
+
+    bed.revoke_stolen().await;
+    assert!(!bed.lists_open_identity().await);
+    bed.stop().await;
+}
+
+#[tokio::test]
+async fn sweep_ends_the_drift_of_an_identity_that_was_disabled_by_hand() {
+    let bed = with_open_identity().await;
+    bed.pass_minutes(2, 10).await;
+    bed.set_identities(&[STOLEN.to_owned()], DeviceStatus::Disabled).await;
+    bed.finish_sweep().await;
+    assert!(!bed.lists_open_identity().await);
+    bed.stop().await;
+}
+
+#[tokio::test]
+async fn member_with_an_open_identity_blocks_nothing_and_stays_drift() {
+    for options in ["--automatic", "--automatic --cut-over"] {
+        let bed = with_open_identity().await.crash().await;
+        bed.move_honest_device(options).await;
+        bed.reach(MigrationPhase::Completed).await;
+        bed.within(5, async || bed.lists_open_identity().await).await;
+        bed.finish_sweep().await;
+        assert!(bed.lists_open_identity().await, "{options}");
+        bed.stop().await;
+    }
+}
+
+#[tokio::test]
+async fn revoked_device_that_had_no_scope_blocks_no_move() {
+    let bed = AzureBed::realistic().await;
+    bed.seed("unit-", A, 2).await;
+    bed.assign("unit-", A, 1).await;
+    bed.berth(&format!("device assign {STOLEN} --hub {A}")).await;
+    bed.revoke_stolen().await;
+    bed.move_honest_device("--automatic").await;
+    assert_eq!(bed.reach(MigrationPhase::Completed).await.revoked, Some(1));
     bed.stop().await;
 }

@@ -3,6 +3,8 @@
 //! A scan of the member list finds the disabled mappings, and one read of each enrollment decides. Nothing is stored,
 //! so each leader finds them again. A member without a successful read counts like any other.
 
+mod identities;
+
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,7 +14,9 @@ use berth_core::migration::{MemberOutcome, Migration, Seat};
 use berth_core::reconcile::{ObservedRegistration, VerifyTrigger};
 use berth_core::{ChunkNo, DeviceId, Epoch, Mapping, MigrationNo, Revision, Status};
 use berth_edge::scan_pool;
-use berth_reconcile::{FailureCause, Priority, QueryError, QueryResult, RegistrationIds, Term, has_dps};
+use berth_reconcile::{
+    FailureCause, Priority, QueryError, QueryResult, RegistrationIds, Term, Verifier, has_dps,
+};
 use berth_store::machine::{RowDamage, Snapshot};
 use futures_util::{StreamExt, stream};
 use parking_lot::Mutex;
@@ -41,6 +45,7 @@ const COMMAND_WAIT_MAX: Duration = Duration::from_secs(3);
 pub struct RevokedMembers {
     term: Arc<Term>,
     ids: RegistrationIds,
+    verifier: Verifier,
     by_migration: Mutex<BTreeMap<MigrationNo, Disabled>>,
 }
 
@@ -111,8 +116,8 @@ impl Candidate {
 }
 
 impl RevokedMembers {
-    pub fn new(term: Arc<Term>, ids: RegistrationIds) -> Self {
-        Self { term, ids, by_migration: Mutex::default() }
+    pub fn new(term: Arc<Term>, ids: RegistrationIds, verifier: Verifier) -> Self {
+        Self { term, ids, verifier, by_migration: Mutex::default() }
     }
 
     /// `migration` must be that of `snapshot`.
@@ -210,6 +215,10 @@ impl RevokedMembers {
 
     /// Never returns.
     pub async fn run(&self) {
+        tokio::join!(biased; self.watch_enrollments(), self.watch_identities());
+    }
+
+    async fn watch_enrollments(&self) {
         loop {
             for no in self.watched_migrations() {
                 if self.is_scan_due(no) {

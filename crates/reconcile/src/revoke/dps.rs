@@ -32,8 +32,21 @@ pub(super) struct ScopeResult<'a> {
     pub(super) settles_at_ms: u64,
     /// The listing that was used, if it is older than the command.
     pub(super) old_listing: Option<Arc<EnrolledIds>>,
+    /// For a device without a scope, the first ID whose keys or hub have shown that this scope is its own.
+    pub(super) proven: Option<RegistrationId>,
+    /// DPS has shown an enrollment or a record with the device's ID, even if it is a namesake's.
+    pub(super) knows_id: bool,
     /// The IDs that were read.
     asked: Vec<RegistrationId>,
+    /// The IDs that may be another tenant's, each with its report unless it is disabled.
+    namesakes: Vec<(RegistrationId, Option<RevokedPlace>)>,
+}
+
+impl ScopeResult<'_> {
+    /// Returns true once the scope has proved to be that of a device without one.
+    pub(super) fn is_own(&self) -> bool {
+        self.proven.is_some()
+    }
 }
 
 /// A registration ID under which DPS admits the device's ID, or did.
@@ -53,6 +66,24 @@ impl WayIn {
     pub(super) fn keys(&self) -> impl Iterator<Item = &Secret> {
         let pair = self.enrollment.attestation.symmetric_key.iter();
         pair.flat_map(|keys| [&keys.primary, &keys.secondary]).flatten()
+    }
+
+    /// Returns `None` if the way is closed.
+    fn report_namesake(
+        &self,
+        scope: &Scope,
+        id: &RegistrationId,
+        state: RevocationState,
+    ) -> QueryResult<Option<RevokedPlace>> {
+        if self.is_disabled {
+            return Ok(None);
+        }
+        // Without its keys, Berth cannot tell whose it is.
+        self.keys_read.clone()?;
+        let detail = format!(
+            "`{id}` registers with the same device ID, but has no key that Berth knows as the device's; disable it if it is the device's"
+        );
+        Ok(Some(RevokedPlace { command: self.command(scope, id), ..place(in_scope(scope), state, detail) }))
     }
 
     fn describe(&self, id: &RegistrationId) -> String {
@@ -81,7 +112,10 @@ impl Revocation<'_> {
             is_found: false,
             settles_at_ms: 0,
             old_listing: None,
+            proven: None,
+            knows_id: false,
             asked: Vec::new(),
+            namesakes: Vec::new(),
         };
         if let Err(error) = self.close_enrollments(&mut result, traces).await {
             // Until DPS answers, the device may be a member of a group, and then has no enrollment to disable.
@@ -89,9 +123,10 @@ impl Revocation<'_> {
                 let disable = az::disable_enrollment(&scope.service_host, id.as_str());
                 format!("{disable} || {}", az::block_registration(&scope.service_host, id.as_str()))
             });
-            let state = self.state_if_unread(scope, traces);
+            let state = self.state_if_failed(&result, traces, &error);
             result.places.push(failure(in_scope(scope), state, &error, command.unwrap_or_default()));
         }
+        result.places.extend(result.namesakes.drain(..).filter_map(|(_, report)| report));
         result
     }
 
@@ -107,12 +142,20 @@ impl Revocation<'_> {
         let likely = Vec::from_iter(known.into_iter().chain(self.device.as_registration()).filter(is_legal));
         // These come first, because a listing can take minutes.
         self.close_unasked(result, &likely, traces).await?;
-        let Some(listing) = self.listing(result, traces).await else { return Ok(()) };
-        self.close_unasked(result, &listing.aliases(self.device), traces).await?;
+        let listing = self.listing(result, traces).await;
+        if let Some(listing) = &listing {
+            self.close_unasked(result, &listing.aliases(self.device), traces).await?;
+        }
+        // A spare unit's enrollment can be read before the one that proves the scope.
+        if result.is_own() {
+            for (id, _) in std::mem::take(&mut result.namesakes) {
+                self.close_registration(result, &id, traces, false).await?;
+            }
+        }
 
         // A group's member has no record if it has never registered, or if an evacuation has deleted it. A mistyped ID
         // looks the same, so only the scope that the mapping names gets an enrollment.
-        if self.is_mapped_to(scope) && !result.is_found {
+        if listing.is_some() && self.is_mapped_to(scope) && !result.is_found {
             for id in &likely {
                 if !contains(&result.registrations, id) {
                     self.close_registration(result, id, traces, true).await?;
@@ -157,16 +200,15 @@ impl Revocation<'_> {
             if !way.is_found && !may_block {
                 return Ok(());
             }
-            if let Some(state) = traces.and_then(|traces| self.state_if_namesake(scope, &way, traces)) {
-                if !way.is_disabled {
-                    // Without its keys, Berth cannot tell whose it is.
-                    way.keys_read.clone()?;
-                    let detail = format!(
-                        "`{id}` registers with the same device ID, but has no key that Berth knows as the device's; disable it if it is the device's"
-                    );
-                    let command = way.command(scope, id);
-                    result.places.push(RevokedPlace { command, ..place(in_scope(scope), state, detail) });
-                }
+            result.knows_id |= way.is_found;
+            if self.mapping.scope.is_none() && traces.is_some_and(|traces| self.is_proven(&way, traces)) {
+                result.proven.get_or_insert_with(|| id.clone());
+            }
+            if !result.is_own()
+                && let Some(state) = traces.and_then(|traces| self.state_if_namesake(scope, &way, traces))
+            {
+                let report = way.report_namesake(scope, id, state)?;
+                result.namesakes.push((id.clone(), report));
                 return Ok(());
             }
             if self.disable(result, id, way).await {

@@ -28,8 +28,10 @@ impl Revocation<'_> {
         traces: Option<&Traces>,
     ) -> Option<Arc<EnrolledIds>> {
         let scope = result.scope;
-        let (ids, term) = (&self.leader.ids, &self.leader.term);
-        if traces.is_some_and(|traces| traces.is_located && !self.links(scope, &traces.hubs)) {
+        let ids = &self.leader.ids;
+        let term = &self.leader.term;
+        let is_unrelated = |traces: &Traces| traces.is_located && !self.links(scope, &traces.hubs);
+        if !result.is_own() && traces.is_some_and(is_unrelated) {
             return term.enrolled(scope.no);
         }
         let since = self.oldest_start(scope);
@@ -37,11 +39,14 @@ impl Revocation<'_> {
         if old.is_some() && ids.is_large(scope) && !self.batch.needs_new_listings.load(Ordering::Relaxed) {
             result.old_listing = old;
         } else {
-            let state = self.state_if_unread(scope, traces);
             match ids.await_listing_since(scope, since).await {
                 Ok(true) => {}
-                Ok(false) => result.places.push(still_listing(scope, state)),
+                Ok(false) => {
+                    let state = self.state_if_unread(result, traces);
+                    result.places.push(still_listing(scope, state));
+                }
                 Err(error) => {
+                    let state = self.state_if_failed(result, traces, &error);
                     let mut unread = failure(in_scope(scope), state, &error, String::new());
                     unread.detail = format!("cannot look for further enrollments: {}", unread.detail);
                     result.places.push(unread);

@@ -2,15 +2,15 @@
 
 use std::collections::BTreeSet;
 
-use berth_core::{HubNo, Scope};
+use berth_core::{HubNo, Scope, Status};
 use berth_io::{Secret, shell};
 use berth_proto::v1::revoked_place::Place;
 use berth_proto::v1::{RevocationState, RevokedPlace};
 
-use super::dps::{WayIn, in_scope, is_legal};
+use super::dps::{ScopeResult, WayIn, in_scope, is_legal};
 use super::{Revocation, failure, place};
 use crate::azure::gate::Priority;
-use crate::outcome::QueryResult;
+use crate::outcome::{FailureCause, QueryError, QueryResult};
 
 const UNREADABLE: &str = "the scope has no DPS host or no credential; disable the device's enrollment yourself, or set \
     both with `berth scope update` and repeat the command";
@@ -28,13 +28,8 @@ impl<'a> Revocation<'a> {
         self.mapping.scope == Some(scope.no)
     }
 
-    /// An imported device has no scope until a sweep finds it. If only one can send it to its hub, that one is its own.
-    pub(super) fn home_scope(&self, hubs: &BTreeSet<HubNo>) -> Option<&'a Scope> {
-        if let Some(no) = self.mapping.scope {
-            return self.topology.scope(no).filter(|scope| scope.has_dps());
-        }
-        let mut linked = self.topology.scopes().filter(|scope| is_readable(scope) && self.links(scope, hubs));
-        linked.next().filter(|_| linked.next().is_none())
+    pub(super) fn home_scope(&self) -> Option<&'a Scope> {
+        self.topology.scope(self.mapping.scope?).filter(|scope| scope.has_dps())
     }
 
     pub(super) fn other_scopes(&self, home: Option<&Scope>) -> impl Iterator<Item = &'a Scope> + use<'a> {
@@ -45,13 +40,62 @@ impl<'a> Revocation<'a> {
     /// Returns true if the scope can send a device to one of `hubs`.
     pub(super) fn links(&self, scope: &Scope, hubs: &BTreeSet<HubNo>) -> bool {
         let could_be_any = self.mapping.scope.is_none() && (hubs.is_empty() || scope.linked_hubs.is_empty());
-        could_be_any || scope.linked_hubs.iter().any(|hub| hubs.contains(hub))
+        could_be_any || names_any(scope, hubs)
     }
 
     /// The outage of a test instance must not fail each revocation. But a device without a scope may belong to it.
-    pub(super) fn state_if_unread(&self, scope: &Scope, traces: Option<&Traces>) -> RevocationState {
-        let may_be_own = |traces: &Traces| self.mapping.scope.is_none() && self.links(scope, &traces.hubs);
-        if traces.is_none_or(may_be_own) { RevocationState::Open } else { RevocationState::Unknown }
+    pub(super) fn state_if_unread(
+        &self,
+        result: &ScopeResult<'_>,
+        traces: Option<&Traces>,
+    ) -> RevocationState {
+        let may_be_own =
+            |traces: &Traces| self.mapping.scope.is_none() && self.links(result.scope, &traces.hubs);
+        if result.is_own() || traces.is_none_or(may_be_own) {
+            RevocationState::Open
+        } else {
+            RevocationState::Unknown
+        }
+    }
+
+    /// Like [`Self::state_if_unread`], but a failure of DPS does not fail the revocation of a device without DPS.
+    pub(super) fn state_if_failed(
+        &self,
+        result: &ScopeResult<'_>,
+        traces: Option<&Traces>,
+        error: &QueryError,
+    ) -> RevocationState {
+        // The command repeats the device when the budget has room, and DPS then answers.
+        let is_busy =
+            matches!(error.cause, FailureCause::BudgetSpent { .. } | FailureCause::Throttled { .. });
+        let is_located = traces.is_some_and(|traces| traces.is_located);
+        if !is_busy && is_located && !result.knows_id && self.is_absent_from_sweep(result.scope) {
+            return RevocationState::Unknown;
+        }
+        self.state_if_unread(result, traces)
+    }
+
+    /// Returns true if a sweep has listed all of the scope since the device was mapped, and has not seen its ID.
+    fn is_absent_from_sweep(&self, scope: &Scope) -> bool {
+        let term = &self.leader.term;
+        let Some(swept) = term.sweep_results.lock().scope_revisions.get(&scope.no).copied() else {
+            return false;
+        };
+        // An earlier revocation has changed the mapping, and a repeat must not lose the evidence. The first epoch is the
+        // revision that created the mapping, and that change has added one.
+        let is_repeat = self.mapping.status == Status::Disabled && self.mapping.epoch.0 <= swept.0 + 1;
+        let is_covered = self.mapping.revision <= swept || is_repeat;
+        let is_unenrolled = term.enrolled(scope.no).is_some_and(|ids| ids.lacks(self.device.as_str()));
+        let is_in_no_group =
+            self.device.as_registration().is_none_or(|id| term.group_index.is_in_no_group(scope.no, &id));
+        is_covered && is_unenrolled && is_in_no_group
+    }
+
+    /// Returns true if a way in has the device's keys, or has registered at one of its hubs.
+    pub(super) fn is_proven(&self, way: &WayIn, traces: &Traces) -> bool {
+        let hub = way.hub.as_ref().and_then(|name| self.topology.resolve_hub(name));
+        let is_at_own_hub = hub.is_some_and(|hub| traces.hubs.contains(&hub.no));
+        is_at_own_hub || way.keys().any(|key| traces.credentials.contains(key))
     }
 
     /// Returns `None` if a way in through another scope is the device's. Otherwise it may be another tenant's.
@@ -61,13 +105,15 @@ impl<'a> Revocation<'a> {
         way: &WayIn,
         traces: &Traces,
     ) -> Option<RevocationState> {
-        let hub = way.hub.as_ref().and_then(|name| self.topology.resolve_hub(name));
-        let is_at_own_hub = hub.is_some_and(|hub| traces.hubs.contains(&hub.no));
-        if is_at_own_hub || way.keys().any(|key| traces.credentials.contains(key)) {
+        if self.is_proven(way, traces) {
             return None;
         }
+        // A scope without links may be another tenant's, whose device must not be locked out on a guess.
+        if traces.is_located && !names_any(scope, &traces.hubs) {
+            return Some(RevocationState::Unknown);
+        }
         if !self.links(scope, &traces.hubs) {
-            return Some(if traces.is_located { RevocationState::Unknown } else { RevocationState::Open });
+            return Some(RevocationState::Open);
         }
         // Its next registration could enable the device's identity. But if two units work under this ID at two hubs,
         // only the operator knows whether both are meant.
@@ -134,6 +180,10 @@ impl<'a> Revocation<'a> {
         let groups = self.leader.term.azure.list_groups(scope, Priority::Urgent).all_rows().await?;
         Ok(*known.entry(scope.no).or_insert(groups.iter().any(|group| !group.is_disabled)))
     }
+}
+
+fn names_any(scope: &Scope, hubs: &BTreeSet<HubNo>) -> bool {
+    scope.linked_hubs.iter().any(|hub| hubs.contains(hub))
 }
 
 fn is_readable(scope: &Scope) -> bool {

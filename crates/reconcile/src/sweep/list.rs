@@ -85,6 +85,7 @@ impl SweepRun {
             self.list_registrations(scope, &group, &mut pass, &mut progress).await?;
         }
         self.complete.lock().insert(SweepTarget::Scope(scope.no));
+        self.term.sweep_results.lock().scope_revisions.insert(scope.no, self.start_revision);
         self.listed_rows.lock().insert(SweepTarget::Scope(scope.no), progress.hashes.len());
         Ok(progress.hashes)
     }

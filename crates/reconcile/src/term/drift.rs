@@ -175,6 +175,8 @@ fn refresh_entry(list: &mut DriftList, snapshot: &Snapshot, key: &DriftKey) -> O
         return Some(entry.mapped.is_none() && mapping.is_none());
     };
     let holds = match key.1 {
+        // A cut-over switches the mapping of a revoked device, whose open identity stays where it is.
+        DriftAspect::DisabledEnrollment if status == Status::Disabled => mapping.status == Status::Disabled,
         DriftAspect::Main | DriftAspect::DisabledEnrollment => (hub, status) == (mapping.hub, mapping.status),
         DriftAspect::EnrolledHub => hub == mapping.hub && entry.scope == mapping.scope,
         DriftAspect::SecondEnrollment => true,

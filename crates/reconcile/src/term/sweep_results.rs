@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use berth_core::reconcile::DriftClass;
-use berth_core::{HubNo, MigrationNo, ScopeNo};
+use berth_core::{HubNo, MigrationNo, Revision, ScopeNo};
 
 /// About 30 MiB. At this size the leader starts again, which also drops the entries of changed devices.
 const LEFTOVERS_MAX: usize = 1_500_000;
@@ -21,6 +21,8 @@ pub struct SweepResults {
     pub(crate) baselines: BTreeMap<HubNo, i64>,
     /// The length of each scope's last listing.
     pub(crate) scope_rows: BTreeMap<ScopeNo, u64>,
+    /// For each scope, the directory's revision at the start of the last sweep that has listed all of it.
+    pub(crate) scope_revisions: BTreeMap<ScopeNo, Revision>,
     /// The hash of each verified leftover's row and mapping, with its drift.
     leftovers: HashMap<u64, Option<DriftClass>>,
 }

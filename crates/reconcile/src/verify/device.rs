@@ -230,12 +230,15 @@ impl Verifier {
         let judged = self.judge_with(query, &registration, &mut check.evidence).await;
         // An app repeats its report while it waits for the registry's small budget. The kept record saves a read of DPS
         // for each repeat; see `reuse_kept_registration`.
-        let (verdict, proof) = judged.inspect_err(|error| {
+        let (mut verdict, proof) = judged.inspect_err(|error| {
             if error.cause.is_budget_spent() && may_keep(query, &registration) {
                 self.term.absences.keep_registration(device, epoch, &registration);
             }
         })?;
         check.hub_read_ms = self.term.clock.now_ms();
+        if Box::pin(self.undoes_revocation(query, &verdict, priority)).await {
+            verdict = Verdict::Negative { kind: NoHubReason::Disabled, ttl_ms: NEGATIVE_TTL_MS, drift: None };
+        }
         // After a move, the record of a retired device names its former hub, so the mapped hub has not been read.
         let stays_retired = query.trigger.is_full_check()
             && query.mapping.is_retired()

@@ -102,13 +102,18 @@ impl Verifier {
         Ok(found)
     }
 
-    /// Checks whether an enabled device has a disabled enrollment.
+    /// Checks whether an enabled device has a disabled enrollment, or a disabled one an enabled identity.
     pub(crate) async fn check_disabled_enrollment(
         &self,
         device: &DeviceId,
         epoch: Epoch,
         priority: Priority,
     ) -> QueryResult<Verification> {
+        if let Some(mapping) = self.term.mapping(device)?
+            && mapping.status == Status::Disabled
+        {
+            return self.check_open_identity(device, &mapping, &[], priority).await;
+        }
         let query = self.ids.device_query(VerifyTrigger::Background, device, epoch)?;
         let record = self.term.azure.enrollment(&query.scope, &query.registration, priority).await?;
         let drift = match record.map(|record| record.state) {

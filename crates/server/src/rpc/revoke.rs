@@ -59,11 +59,11 @@ impl Api {
             reason: write.reason(),
             is_dry_run,
         };
-        let places = revocation
+        let revoked = revocation
             .run()
             .await
             .map_err(|error| error.cause.into_api_error(&device, error.problem, error.retry_after))?;
-        let open = places.iter().filter(|place| place.state() == RevocationState::Open).count();
+        let open = revoked.places.iter().filter(|place| place.state() == RevocationState::Open).count();
         audit::note_object(format!("devices/{device}"), json!({ "open_places": open }));
 
         // No check stores the status of a device without an identity, such as one that an evacuation has switched. The
@@ -86,6 +86,7 @@ impl Api {
             };
             (header, _) = self.execute(write, Command::Assign(assign)).await?;
         }
-        Ok(RevokeDeviceResponse { header: Some(header), places })
+        revocation.record(&revoked).await;
+        Ok(RevokeDeviceResponse { header: Some(header), places: revoked.places })
     }
 }

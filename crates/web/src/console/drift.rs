@@ -77,7 +77,7 @@ pub(super) fn table_of(visit: &Visit, records: &[v1::DriftRecord]) -> Markup {
         let in_azure = html! {
             @if record.second_identity { "Also on " }
             (side(record.theirs.as_ref()))
-            @if let Some(advice) = azure_advice::for_copy(record) { small { (advice) } }
+            @if let Some(advice) = azure_advice::for_revoked(record) { small { (advice) } }
         };
         row(&[&object("device", &record.device_id), &class, &side(record.ours.as_ref()), &in_azure, &buttons])
     });

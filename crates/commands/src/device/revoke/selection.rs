@@ -75,7 +75,8 @@ pub(super) async fn select(
     }
     progress.finish();
     if let Some(Failure { code, message }) = outage {
-        let advice = "repeat the command, or omit the IDs above";
+        let advice =
+            "repeat the command, or omit the IDs above; if the search keeps failing, run `berth doctor`";
         let message = format!("nothing was revoked, because a search in DPS has failed: {message}; {advice}");
         return Err(Failure { code, message });
     }

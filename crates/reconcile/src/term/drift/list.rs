@@ -14,7 +14,7 @@ pub const DRIFTS_MAX: usize = 10_000;
 pub enum DriftAspect {
     /// The DPS registration, or the identity on the mapped hub.
     Main,
-    /// The enrollment is disabled.
+    /// The enrollment or a revoked mapping is disabled, but an identity is not.
     DisabledEnrollment,
     /// The hubs that the enrollment allows.
     EnrolledHub,
