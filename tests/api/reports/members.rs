@@ -10,7 +10,7 @@ use tonic::Code;
 use tonic::transport::Channel;
 
 use super::bed::{MockAzureBed, assigned, hub_of};
-use crate::{HUB_1, HUB_2};
+use crate::{HUB_1, HUB_2, HUB_3};
 
 const NAME: &str = "migrations/1";
 
@@ -74,6 +74,8 @@ async fn report_detects_arrival_of_unscoped_member() {
     // Both hubs have the identity, so the mapping stays on the source.
     let confirmed = bed.report("unscoped", HUB_1, epoch, HubObservation::NotFound).await.unwrap();
     assert_eq!((confirmed.finding(), hub_of(&confirmed)), (ReportFinding::Confirmed, HUB_1), "{confirmed:?}");
+    // The mock has the identity at every hub. With a second unused copy, Berth could not know which one the device has.
+    bed.azure_api.remove_identity(HUB_3, "unscoped");
     bed.azure_api.remove_identity(HUB_1, "unscoped");
     bed.clock.advance(Duration::from_secs(10));
     let arrived = bed.report("unscoped", HUB_1, epoch, HubObservation::NotFound).await.unwrap();
