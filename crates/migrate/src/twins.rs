@@ -4,9 +4,11 @@
 //! follows the device as soon as its old hub answers.
 
 pub mod census;
+mod history;
 mod merge;
 mod new_identity;
 mod old_identity;
+mod reopening;
 pub mod restore;
 mod rests;
 pub mod sources;

@@ -88,7 +88,7 @@ pub use azure::listing::{
 };
 pub use azure::markers::Markers;
 pub use azure::pages::Pages;
-pub use azure::revocation::Closing;
+pub use azure::revocation::{Closing, revocation_reason};
 pub use azure::twins::{TwinValues, TwinWrite};
 pub use doctor::Doctor;
 pub use enrollments::enforce::Enforcement;

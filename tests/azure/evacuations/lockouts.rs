@@ -1,7 +1,7 @@
 //! A member that is closed at one hub of its evacuation is closed at both, and no other device is.
 
 use berth_azure::IfMatch;
-use berth_azure::hub::{DeviceStatus, MOVE_MARKER};
+use berth_azure::hub::{DeviceStatus, Identity, MOVE_MARKER};
 use berth_client::v1::{MappingStatus, MigrationPhase};
 use berth_emulator::Command;
 use serde_json::json;
@@ -301,4 +301,72 @@ async fn removed_member_that_dps_has_sent_home_keeps_its_identity() {
     bed.run(Command::Place { dps: DPS.to_owned(), registration_id: CLOSED.to_owned(), hub: A.to_owned() })
         .await;
     bed.crash().await.assert_old_identity_stays_open().await;
+}
+
+#[tokio::test]
+async fn old_identity_of_a_missing_member_is_disabled_before_its_retirement() {
+    let bed = during_outage().await;
+    bed.set_outage(A, false).await;
+    bed.await_twin(CLOSED, "RESTORED").await;
+    bed.delete_identities(&units(1), B).await;
+    bed.hint(CLOSED).await;
+    bed.assert_old_identity_closes().await;
+}
+
+#[tokio::test]
+async fn enabling_that_the_mapping_has_missed_keeps_the_old_identity_enabled() {
+    let bed = disabled_unseen().await;
+    bed.finish_sweep().await;
+    bed.pass_minutes(1, 10).await;
+    bed.set_status_at(A, DeviceStatus::Enabled, None).await;
+    bed.set_outage(A, true).await;
+    bed.berth(&format!("evacuate {A} --to {B} --source-lost --reason outage")).await;
+    bed.within(10, async || bed.assigned_hub(OTHER).is_none()).await;
+    assert_eq!(bed.mapping(CLOSED).await.status(), MappingStatus::Disabled);
+    bed.arrive(&[OTHER.to_owned()]).await;
+    bed.assert_old_identity_stays_open().await;
+}
+
+/// Disables the first device at its new hub, and waits until Berth has disabled its old identity too.
+async fn closed_at_both_hubs() -> AzureBed {
+    let bed = during_outage().await;
+    bed.set_status_at(B, DeviceStatus::Disabled, None).await;
+    bed.set_outage(A, false).await;
+    bed.await_lockout().await;
+    bed.pass_minutes(1, 10).await;
+    bed
+}
+
+#[tokio::test]
+async fn old_identity_is_enabled_again_with_the_new_one() {
+    let bed = closed_at_both_hubs().await;
+    bed.set_status_at(B, DeviceStatus::Enabled, None).await;
+    bed.hint(CLOSED).await;
+    bed.within(2, async || bed.admitting_hubs(CLOSED) == [A, B]).await;
+    bed.stop().await;
+}
+
+#[tokio::test]
+async fn next_leader_enables_the_old_identity_of_a_repaired_device() {
+    let bed = during_outage().await;
+    bed.delete_identities(&units(1), B).await;
+    bed.set_outage(A, false).await;
+    bed.within(2, async || bed.admitting_hubs(CLOSED).is_empty()).await;
+    bed.delete_record(CLOSED).await;
+    bed.register_at(CLOSED, B).await;
+    bed.pass_query_lag();
+    let bed = bed.crash().await;
+    bed.within(2, async || bed.admitting_hubs(CLOSED) == [A, B]).await;
+    bed.stop().await;
+}
+
+#[tokio::test]
+async fn old_identity_stays_disabled_if_the_new_one_has_other_keys() {
+    let bed = closed_at_both_hubs().await;
+    bed.hubs[B].put_identity(&Identity::new(device(CLOSED)), &IfMatch::Any).await.unwrap();
+    bed.hint(CLOSED).await;
+    bed.assert_works_with_its_twin().await;
+    bed.pass_minutes(2, 10).await;
+    assert_eq!(bed.admitting_hubs(CLOSED), [B]);
+    bed.stop().await;
 }

@@ -1,13 +1,14 @@
-//! Counts what the members of a migration have left at one lost hub. It reads only the directory.
+//! Counts what the members of a migration have left at one lost hub. It makes no call to Azure.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use berth_core::migration::{LostSource, MemberOutcome, Phase, RESTORE_WITHIN_MS, TwinFate};
+use berth_core::reconcile::{DPS_LAG_MS, DriftClass};
 use berth_core::risk::{Affected, Risk, RiskKind};
 use berth_core::{
     ChunkNo, DeviceId, Epoch, Hub, HubNo, Mapping, MigrationNo, Origin, Revision, Status, Timestamp, counted,
 };
-use berth_reconcile::{QueryError, QueryResult, Term, has_dps};
+use berth_reconcile::{DriftAspect, QueryError, QueryResult, Term, has_dps};
 use berth_store::machine::{RowDamage, Snapshot};
 
 /// Maximum devices in each list of work. A later census finds the rest.
@@ -42,6 +43,8 @@ pub struct Census {
     /// See [`LostSource::since`].
     pub since: Timestamp,
     now_ms: u64,
+    /// See [`missing_devices`].
+    missing: BTreeSet<DeviceId>,
 }
 
 pub struct ClosedMember {
@@ -93,7 +96,8 @@ impl Census {
             Credentials::from_iter(snapshot.topology().hubs().filter(has_credential).map(|hub| hub.no));
         let chunks = snapshot.migrations().get(no).map_or(0, |migration| migration.head.chunks);
         drop(snapshot);
-        let mut state = (Self { now_ms: term.clock.now_ms(), ..Self::default() }, credentials);
+        let census = Self { now_ms: term.clock.now_ms(), missing: missing_devices(term), ..Self::default() };
+        let mut state = (census, credentials);
         for chunk in 0..chunks {
             let snapshot = term.directory.newest();
             let step = berth_edge::scan_pool::run(move || {
@@ -155,8 +159,11 @@ impl Census {
             if mapping.status == Status::Disabled {
                 return Ok(mapping.hub.map(|_| Closure::Disabled));
             }
+            let is_missing = self.missing.contains(device)
+                && snapshot.counted_unreachable_by(device.as_str(), mapping).is_none();
             // A rollback maps a retired member home without the device, so that is no return.
             let is_gone = mapping.is_retired()
+                || (!is_home && is_missing)
                 || (!is_home && snapshot.member_outcome(head.no, device)? == Some(MemberOutcome::Removed));
             if !is_gone {
                 return Ok(None);
@@ -216,6 +223,19 @@ impl Census {
         }
         Ok(())
     }
+}
+
+/// Returns the devices whose hubs have lacked them for longer than DPS can lag. A moving member is retired only after five
+/// minutes, in which the lost hub would admit it.
+fn missing_devices(term: &Term) -> BTreeSet<DeviceId> {
+    let mut devices = term
+        .drifts
+        .recorded_devices(|aspect, drift| aspect == DriftAspect::Main && drift.class == DriftClass::Missing);
+    let listed_before = term.clock.now_ms().saturating_sub(2 * DPS_LAG_MS);
+    devices.retain(|device| {
+        term.drifts.recorded(device, DriftAspect::Main).is_some_and(|entry| entry.since_ms <= listed_before)
+    });
+    devices
 }
 
 impl Counts {

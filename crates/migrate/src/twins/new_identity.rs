@@ -2,14 +2,13 @@
 //!
 //! Without its registration record, DPS gives such a device a new, enabled identity.
 
-use std::collections::BTreeSet;
-
 use berth_azure::hub::Identity;
-use berth_core::{Assign, Command, DeviceId, EvidenceSource, Hub, Outcome, Precondition, Status, Timestamp};
+use berth_core::{Assign, Command, EvidenceSource, Hub, Outcome, Precondition, Status, Timestamp};
 use berth_io::az;
-use berth_proto::v1::{self, DeviceEvent, MappingStatus};
+use berth_proto::v1;
 use berth_reconcile::{Closing, DeviceQuery, QueryError, QueryResult, Term, timestamp};
-use berth_store::machine::{Detail, HistoryError, Selection, Snapshot, Start, Watcher};
+
+use super::history::StatusChanges;
 
 /// Disables the identity at `hub` and then the mapping, unless someone has reinstated the device since `disabled_at`.
 pub(super) async fn close_new_identity(
@@ -19,12 +18,7 @@ pub(super) async fn close_new_identity(
     disabled_at: Timestamp,
 ) -> QueryResult<()> {
     let DeviceQuery { device, snapshot, .. } = query;
-    let read = {
-        let snapshot = snapshot.clone();
-        let device = device.clone();
-        berth_edge::scan_pool::run(move || enabling_sources(&snapshot, &device, disabled_at))
-    };
-    let sources = read.await.map_err(QueryError::temporary)?.map_err(QueryError::temporary)?;
+    let sources = StatusChanges::since(snapshot, device, disabled_at).await?.enabled_by;
     if sources.contains(&v1::EvidenceSource::Operator) || sources.contains(&v1::EvidenceSource::Import) {
         return Ok(());
     }
@@ -72,31 +66,4 @@ pub(super) async fn disable_mapping(term: &Term, query: &DeviceQuery, reason: &s
         Ok(Outcome::Assigned { .. }) => Ok(()),
         _ => Err(QueryError::superseded()),
     }
-}
-
-/// Returns the sources of the changes that have ended the status `DISABLED` since `time`. The mapping keeps no trace of them.
-fn enabling_sources(
-    snapshot: &Snapshot,
-    device: &DeviceId,
-    time: Timestamp,
-) -> Result<BTreeSet<v1::EvidenceSource>, HistoryError> {
-    let devices = BTreeSet::from([device.as_str().as_bytes().to_vec()]);
-    let selection = Selection { devices, detail: Detail::Compact, ..Selection::default() };
-    let watch = |start| Watcher::new(snapshot, selection.clone(), start, false);
-    // The device may have been disabled before the history begins.
-    let mut watcher = watch(Start::Time(time)).or_else(|_| watch(Start::Last(u64::MAX)))?;
-    let mut sources = BTreeSet::new();
-    while !watcher.has_passed(snapshot.revision()) {
-        for delivery in watcher.step(snapshot)? {
-            if delivery.message.devices.iter().any(is_enabling) {
-                sources.extend(delivery.message.change.map(|change| change.source()));
-            }
-        }
-    }
-    Ok(sources)
-}
-
-fn is_enabling(event: &DeviceEvent) -> bool {
-    let (Some(before), Some(after)) = (&event.before, &event.after) else { return false };
-    before.status() == MappingStatus::Disabled && after.status() != MappingStatus::Disabled
 }

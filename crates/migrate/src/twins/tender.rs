@@ -10,6 +10,7 @@ use futures_util::{StreamExt, future, stream};
 
 use super::census::{Census, ClosedMember, Closure};
 use super::old_identity::{OldIdentity, close_old_identity};
+use super::reopening::Reopenings;
 use super::rests::Rests;
 use super::sources::{LeftTwins, Report, Source};
 
@@ -35,6 +36,7 @@ pub(super) struct Tender {
     closings: Rests,
     /// The closed members whose old identities were left enabled.
     spared: Vec<DeviceId>,
+    reopenings: Reopenings,
     restorations: Rests,
     /// The monotonic time until which the twins that a hub has refused get no attempt.
     denied_until: Duration,
@@ -49,6 +51,7 @@ impl Tender {
             report: Report::default(),
             closings,
             spared: Vec::new(),
+            reopenings: Reopenings::default(),
             restorations,
             denied_until: Duration::ZERO,
         }
@@ -71,6 +74,8 @@ impl Tender {
                 if self.run_round(census, &hub).await {
                     pause = ROUND_INTERVAL;
                 }
+                let deadline = term.clock.monotonic() + ROUND_TIME_MAX;
+                self.reopenings.run(&self.twins.leader, &hub, &self.report.closed, deadline).await;
             }
             term.clock.idle(pause).await;
         }
@@ -87,6 +92,10 @@ impl Tender {
         }
         let done = open.extract_if(.., |member| closed.get(&member.device) == Some(&member.epoch));
         self.report.closed = done.map(|member| (member.device, member.epoch)).collect();
+        for member in &open {
+            closed.remove(&member.device);
+        }
+        self.reopenings.extend(closed.into_keys().filter(|device| !self.report.closed.contains_key(device)));
         self.report.refusal = self.closings.keep(open.iter().map(|member| &member.device));
         let problem = self.restorations.keep(due.iter().map(|(device, ..)| device));
         self.report.problem = problem.map(|(device, problem)| format!("`{device}`: {problem}"));

@@ -30,6 +30,11 @@ pub enum Closing {
     Spared(Box<Identity>),
 }
 
+/// Returns the status reason that [`Azure::disable_identity`] writes.
+pub fn revocation_reason(reason: &str) -> String {
+    format!("Revoked: {reason}").chars().take(REASON_CHARS_MAX).collect()
+}
+
 impl Azure {
     /// Disables an identity and keeps its keys, if `is_wanted` holds for it.
     pub async fn disable_identity(
@@ -56,7 +61,7 @@ impl Azure {
                     "the hub returned the identity without its etag or keys; give the credential RegistryWrite",
                 ));
             }
-            let status_reason = Some(format!("Revoked: {reason}").chars().take(REASON_CHARS_MAX).collect());
+            let status_reason = Some(revocation_reason(reason));
             let disabled = Identity { status: Some(DeviceStatus::Disabled), status_reason, ..identity };
             if let IdentityWrite::Written(_) = self.put_identity(hub, &disabled).await? {
                 return Ok(Closing::Disabled(Box::new(disabled)));
