@@ -166,7 +166,7 @@ async fn secondary_drift_outlives_a_confirmed_mapping() {
     }
     assert_eq!(test.drift().await, both);
     // `ReconcileDevice` shows the duplicate, and clears it once the identity is deleted.
-    let request = |id: &str| v1::ReconcileDeviceRequest { device_id: id.to_owned() };
+    let request = |id: &str| v1::ReconcileDeviceRequest { device_id: id.to_owned(), ..Default::default() };
     let response = test.client.reconcile_device(request("d-1")).await.unwrap().into_inner();
     assert_eq!((response.finding(), response.others.len()), (v1::ReportFinding::Confirmed, 1));
     let other = &response.others[0];

@@ -123,7 +123,10 @@ fn calls(fuzz: &mut Fuzzer) -> Vec<(&'static str, Vec<Vec<u8>>)> {
         ),
         (
             "/berth.v1.ReconcileService/ReconcileDevice",
-            vec![v1::ReconcileDeviceRequest { device_id: "d0".to_owned() }.encode_to_vec()],
+            vec![
+                v1::ReconcileDeviceRequest { device_id: "d0".to_owned(), ..Default::default() }
+                    .encode_to_vec(),
+            ],
         ),
         (
             "/berth.v1.ReconcileService/ListDrift",

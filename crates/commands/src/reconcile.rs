@@ -219,8 +219,11 @@ async fn compare(
     id: &str,
     screen: &mut Screen,
 ) -> Result<v1::ReconcileDeviceResponse, Error> {
-    let call =
-        async || client.reconcile_device(v1::ReconcileDeviceRequest { device_id: id.to_owned() }).await;
+    let call = async || {
+        client
+            .reconcile_device(v1::ReconcileDeviceRequest { device_id: id.to_owned(), ..Default::default() })
+            .await
+    };
     let refusal_delay = |result: &Result<v1::ReconcileDeviceResponse, Error>| {
         let refusal = result.as_ref().ok().filter(|response| response.budget_spent)?;
         Duration::try_from(refusal.again_after.unwrap_or_default()).ok()

@@ -42,7 +42,7 @@ impl Rechecks {
             let directory = &Directory { client, calls: Semaphore::new(CALLS_MAX) };
             let changes = stream::poll_fn(|context| receiver.poll_recv(context));
             changes
-                .for_each_concurrent(UNFINISHED_MAX, |(device, change)| directory.tell(device, change))
+                .for_each_concurrent(UNFINISHED_MAX, |(device, change)| directory.follow(device, change))
                 .await;
         };
         (Self(sender), task)
@@ -56,7 +56,7 @@ impl Proxy {
         // Save half the time for sending the hub's response.
         let timeout = deadline.saturating_duration_since(Instant::now()) / 2;
         let client = self.resolver.client().with_deadline(timeout.min(RESPONSE_WAIT_MAX));
-        let request = ReconcileDeviceRequest { device_id: device.to_string() };
+        let request = ReconcileDeviceRequest { device_id: device.to_string(), status_changed: true };
         if let Err(error) = client.reconcile_device(request).await {
             tracing::debug!(%device, %error, "cannot reconcile a device that may have been enabled");
         }
@@ -80,16 +80,17 @@ struct Directory {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Reply {
     Done,
-    /// The request may have joined a check that had read the hub before the change. Or DPS does not show a new device yet.
+    /// The leader may have read the hub before it showed the change. Or DPS does not show a new device yet.
     MayBeEarly,
     Failed,
 }
 
 impl Directory {
-    async fn tell(&self, device: DeviceId, change: Change) {
+    async fn follow(&self, device: DeviceId, change: Change) {
         // An app can disable a device and enable it at once, to drop its connection. The check of the disabling may store
         // `DISABLED` after the enabling, and lookups would then deny a working device.
         if change == Change::Enable {
+            self.reconcile(&device, change).await;
             tokio::time::sleep(CHECK_TIME).await;
         }
         let mut is_done = self.check(&device, change).await;
@@ -126,7 +127,9 @@ impl Directory {
         if !is_news(change, mapping.as_ref()) {
             return Reply::Done;
         }
-        match self.client.reconcile_device(ReconcileDeviceRequest { device_id: device.to_string() }).await {
+        let status_changed = change != Change::Delete;
+        let request = ReconcileDeviceRequest { device_id: device.to_string(), status_changed };
+        match self.client.reconcile_device(request).await {
             Ok(response) => match response.finding() {
                 ReportFinding::NotVerified => Reply::Failed,
                 ReportFinding::Confirmed | ReportFinding::Stale => Reply::MayBeEarly,
@@ -141,6 +144,10 @@ impl Directory {
 
 /// Returns false if the directory need not learn of the change, which spares the calls to Azure.
 fn is_news(change: Change, mapping: Option<&Mapping>) -> bool {
+    // Without DPS, a check would only list drift, which no enabling would clear.
+    if change == Change::Disable && mapping.is_some_and(|mapping| mapping.scope.is_empty()) {
+        return false;
+    }
     let status = mapping.map(Mapping::status);
     match change {
         Change::Disable => status != Some(MappingStatus::Disabled),

@@ -5131,6 +5131,10 @@ pub struct ReconcileDeviceRequest {
     /// Device ID, case-sensitive, 1 to 128 bytes.
     #[prost(string, tag = "1")]
     pub device_id: ::prost::alloc::string::String,
+    /// Set this if you have just disabled or enabled the device's identity. The leader then stores the status that the twin
+    /// at the mapped hub shows, and reads neither DPS nor the registry. It makes the full check if that twin cannot decide.
+    #[prost(bool, tag = "2")]
+    pub status_changed: bool,
 }
 /// Response for `ReconcileDevice`.
 #[derive(Clone, PartialEq, ::prost::Message)]

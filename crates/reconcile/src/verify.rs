@@ -42,6 +42,7 @@ mod scope_search;
 pub mod scopes;
 pub mod secondary;
 mod singleflight;
+mod status;
 #[cfg(test)]
 mod tests;
 mod without_dps;

@@ -34,7 +34,7 @@ async fn new_leader_delays_azure_writes() {
     bed.enroll("d-1", HUB_1).await;
     let before = START_MS - 1;
     bed.azure_api.set_registration("d-1", Ok(Some(assigned("d-1", HUB_2, Some(before)))));
-    let device = v1::ReconcileDeviceRequest { device_id: "d-1".to_owned() };
+    let device = v1::ReconcileDeviceRequest { device_id: "d-1".to_owned(), ..Default::default() };
     let response = client.reconcile_device(device).await.unwrap().into_inner();
     assert_eq!(response.finding(), ReportFinding::Drift);
     for (elapsed, remaining) in
@@ -66,7 +66,7 @@ async fn deposed_leader_does_not_write() {
         let leader = cluster.leader().await;
         let mut devices = DeviceServiceClient::new(leader.channel());
         let mut client = reconcile_client(leader);
-        let device = v1::ReconcileDeviceRequest { device_id: "d-1".to_owned() };
+        let device = v1::ReconcileDeviceRequest { device_id: "d-1".to_owned(), ..Default::default() };
         if devices.assign(assign.clone()).await.is_err() || client.reconcile_device(device).await.is_err() {
             continue;
         }

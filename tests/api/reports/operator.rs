@@ -28,7 +28,7 @@ impl OperatorTest {
     }
 
     async fn reconcile(&mut self, id: &str) -> Result<v1::ReconcileDeviceResponse, ApiError> {
-        let request = v1::ReconcileDeviceRequest { device_id: id.to_owned() };
+        let request = v1::ReconcileDeviceRequest { device_id: id.to_owned(), ..Default::default() };
         self.client.reconcile_device(request).await.map(tonic::Response::into_inner).map_err(ApiError::from)
     }
 

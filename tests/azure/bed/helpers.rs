@@ -343,6 +343,9 @@ impl AzureBed {
     /// Sends a hint, as the consumer of events does.
     pub async fn hint(&self, id: &str) -> v1::ReconcileDeviceResponse {
         self.clock.advance(Duration::from_millis(1_200));
-        self.client.reconcile_device(v1::ReconcileDeviceRequest { device_id: id.to_owned() }).await.unwrap()
+        self.client
+            .reconcile_device(v1::ReconcileDeviceRequest { device_id: id.to_owned(), ..Default::default() })
+            .await
+            .unwrap()
     }
 }

@@ -107,7 +107,11 @@ async fn evacuation_keeps_half_of_the_budget_beside_hints() {
     let test = MigrationTest::evacuating().await;
     let hints = async {
         for device_id in ids("other-", DEVICES) {
-            test.bed.client.reconcile_device(v1::ReconcileDeviceRequest { device_id }).await.unwrap();
+            test.bed
+                .client
+                .reconcile_device(v1::ReconcileDeviceRequest { device_id, ..Default::default() })
+                .await
+                .unwrap();
             tokio::time::sleep(Duration::from_millis(60)).await;
         }
     };

@@ -86,7 +86,10 @@ pub(super) async fn assert_written_at(test: &GatewayTest, hub: &str) {
 pub(super) async fn reconcile(test: &GatewayTest) {
     let client = &test.bed.client;
     wait_until("the doubt ends", async || {
-        client.reconcile_device(ReconcileDeviceRequest { device_id: ID.to_owned() }).await.unwrap();
+        client
+            .reconcile_device(ReconcileDeviceRequest { device_id: ID.to_owned(), ..Default::default() })
+            .await
+            .unwrap();
         let device = Some(get_request::Device::DeviceId(ID.to_owned()));
         client.get(GetRequest { device, ..Default::default() }).await.unwrap().doubt == 0
     })

@@ -57,21 +57,25 @@ async fn bulk_disabling_reaches_the_directory() {
     test.add_connected("a-", A, 3).await;
     let item = |id| json!({ "id": id, "importMode": "update", "status": "disabled" });
     let items: Value = ids("a-", 2).map(item).collect();
+    let reads = test.bed.count_calls("hub.identity.get");
     assert_eq!(call(&test.app, "POST /devices", items).await.0, 200);
     for id in ids("a-", 2) {
         test.await_stored(&id, MappingStatus::Disabled).await;
     }
+    assert_eq!(test.bed.count_calls("hub.identity.get"), reads, "the registry's quota is the apps'");
     assert_eq!(test.bed.mapping("a-000002").await.status(), MappingStatus::Assigned);
     test.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn disabling_succeeds_while_dps_hangs() {
-    let test = GatewayTest::with_settings(|settings| settings.timeout_seconds = Some(2)).await;
+async fn mapping_follows_both_changes_while_dps_hangs() {
+    let test = GatewayTest::start().await;
     test.add_connected("a-", A, 1).await;
     test.hang_dps().await;
-    assert_eq!(set_status(&test.app, "disabled").await.0, 200);
-    assert_eq!(test.bed.admitting_hubs(ID), [""; 0]);
+    for (status, stored) in [("disabled", MappingStatus::Disabled), ("enabled", MappingStatus::Assigned)] {
+        assert_eq!(set_status(&test.app, status).await.0, 200);
+        test.await_stored(ID, stored).await;
+    }
     test.stop().await;
 }
 

@@ -77,7 +77,7 @@ async fn every_leader_lists_members_that_left_with_their_enrollment_at_the_targe
     test.wait_for_enrollment_drift(&devices[..3]).await;
 
     let device_id = devices[2].clone();
-    let request = v1::ReconcileDeviceRequest { device_id: device_id.clone() };
+    let request = v1::ReconcileDeviceRequest { device_id: device_id.clone(), ..Default::default() };
     let response = test.bed.client.reconcile_device(request).await.unwrap();
     assert_eq!(response.finding(), v1::ReportFinding::Drift);
     assert_eq!(response.drift.unwrap().theirs.unwrap().hub, HUBS[1]);

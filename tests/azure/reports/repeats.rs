@@ -125,8 +125,10 @@ async fn burst_of_events_beyond_the_budget_of_a_registry_retires_every_device() 
     bed.delete_identities(&all, A).await;
     let mut refused = 0;
     for id in &all {
-        let response =
-            bed.client.reconcile_device(v1::ReconcileDeviceRequest { device_id: id.clone() }).await;
+        let response = bed
+            .client
+            .reconcile_device(v1::ReconcileDeviceRequest { device_id: id.clone(), ..Default::default() })
+            .await;
         refused += usize::from(response.unwrap().finding() == ReportFinding::NotVerified);
     }
     assert!(refused > 0);
@@ -205,7 +207,10 @@ async fn repeats_of_many_deletions_leave_the_budget_to_apps() {
     let (bed, deleted, moved) = with_deleted_and_moved(200).await;
     let hold = bed.clock.hold();
     for id in &deleted {
-        bed.client.reconcile_device(v1::ReconcileDeviceRequest { device_id: id.clone() }).await.unwrap();
+        bed.client
+            .reconcile_device(v1::ReconcileDeviceRequest { device_id: id.clone(), ..Default::default() })
+            .await
+            .unwrap();
     }
     for _ in 0..60 {
         bed.clock.advance(Duration::from_millis(200));

@@ -88,7 +88,10 @@ impl AzureBed {
     }
 
     async fn send_event(&self, device_id: String) -> v1::ReconcileDeviceResponse {
-        self.client.reconcile_device(v1::ReconcileDeviceRequest { device_id }).await.unwrap()
+        self.client
+            .reconcile_device(v1::ReconcileDeviceRequest { device_id, ..Default::default() })
+            .await
+            .unwrap()
     }
 
     /// Gives the first scope a DPS instance that accepts connections and never responds.

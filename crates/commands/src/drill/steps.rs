@@ -513,7 +513,8 @@ impl Drill {
             },
             Expected::Lookup(hub) => {
                 // The leader's own polls can be two minutes apart.
-                let request = v1::ReconcileDeviceRequest { device_id: self.name.clone() };
+                let request =
+                    v1::ReconcileDeviceRequest { device_id: self.name.clone(), ..Default::default() };
                 let problem = self.client.reconcile_device(request).await?.problem;
                 let found = match self.client.lookup(&self.name, None).await?.result {
                     Some(v1::lookup_response::Result::Found(found)) => found.hub,

@@ -140,8 +140,18 @@ impl Api {
         let device = parse_device_id(&request.device_id)?;
         audit::note_object(format!("devices/{device}"), serde_json::Value::Null);
         self.leader_read().await?;
-        let result = self.leader()?.verifier.verify_device(&device).await;
-        self.refresh_details(&device, &result).await?;
+        let mut followed = None;
+        if request.status_changed {
+            followed = Box::pin(self.leader()?.verifier.follow_status(&device)).await;
+        }
+        let result = match followed {
+            Some(result) => result,
+            None => {
+                let result = self.leader()?.verifier.verify_device(&device).await;
+                self.refresh_details(&device, &result).await?;
+                result
+            }
+        };
         let fresh = self.directory.read(Consistency::Local).await?;
         let (snapshot, topology) = (&fresh.snapshot, fresh.snapshot.topology());
         let mapping = find_mapping(snapshot, &device)?;

@@ -57,7 +57,10 @@ inputs! {
 }
 
 async fn device(call: Call, _: Empty, _: Empty) -> Result<Json<Reconciled>, Problem> {
-    let response = call.rpc.call(v1::ReconcileDeviceRequest { device_id: call.id.clone() }).await?;
+    let response = call
+        .rpc
+        .call(v1::ReconcileDeviceRequest { device_id: call.id.clone(), ..Default::default() })
+        .await?;
     Ok(Json(Reconciled::new(&call.id, &response, queries::explain(&call.rpc, &call.id).await.as_ref())))
 }
 

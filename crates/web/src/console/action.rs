@@ -425,7 +425,10 @@ async fn compare(visit: &Visit, query: &Query, dry_run: bool) -> Proposal {
                           Berth corrects the mapping. It lists other differences as drift.";
             return Ok(Done { effect: html! { p { (effect) } }, next: None });
         }
-        let response = visit.rpc.call(v1::ReconcileDeviceRequest { device_id: query.id.clone() }).await?;
+        let response = visit
+            .rpc
+            .call(v1::ReconcileDeviceRequest { device_id: query.id.clone(), ..Default::default() })
+            .await?;
         let diagnosis = super::device::diagnosis(visit, &query.id).await;
         let effect = html! { (diagnosis) dl.facts {
             (widgets::fact("Finding", words(names::finding(response.finding))))

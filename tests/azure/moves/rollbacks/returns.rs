@@ -115,7 +115,7 @@ async fn stragglers_stay_counted_after_the_end_and_a_leader_change() {
     assert!(eventually(|| async { (test.drifts().await.len() == 2).then_some(()) }).await.is_some());
 
     test.register(HUBS[0], DEVICES - 1).await;
-    let request = v1::ReconcileDeviceRequest { device_id: "unit-000058".to_owned() };
+    let request = v1::ReconcileDeviceRequest { device_id: "unit-000058".to_owned(), ..Default::default() };
     test.bed.client.reconcile_device(request).await.unwrap();
     test.wait_for_counts(1, Some(2)).await;
     let request = v1::RemoveRequest { device_id: "unit-000059".to_owned(), ..Default::default() };
@@ -144,7 +144,10 @@ async fn device_that_is_assigned_to_the_wrong_hub_counts_once_azure_has_been_ask
     assign(HUBS[1]).await;
     test.bed
         .client
-        .reconcile_device(v1::ReconcileDeviceRequest { device_id: "unit-000001".to_owned() })
+        .reconcile_device(v1::ReconcileDeviceRequest {
+            device_id: "unit-000001".to_owned(),
+            ..Default::default()
+        })
         .await
         .unwrap();
     assert!(

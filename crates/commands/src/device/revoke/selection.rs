@@ -123,7 +123,7 @@ fn unknown_ids(count: u64, is_searched: bool) -> Failure {
 async fn search(client: &Client, id: &str) -> Result<Option<v1::Mapping>, Failure> {
     let mut problem = String::new();
     for _ in 0..SEARCH_ATTEMPTS_MAX {
-        let request = v1::ReconcileDeviceRequest { device_id: id.to_owned() };
+        let request = v1::ReconcileDeviceRequest { device_id: id.to_owned(), ..Default::default() };
         let response = match client.reconcile_device(request).await {
             Err(error) if error.is_not_found() => return Ok(None),
             result => result?,

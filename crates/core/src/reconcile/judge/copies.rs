@@ -12,7 +12,7 @@ pub fn judge_connection(topology: &Topology, input: &JudgeInput<'_>, hub: &Hub) 
     KnownDevice { topology, input, mapping: input.mapping? }.judge_connection(hub)
 }
 
-/// Judges the mapped hub of a retired device without DPS's record. Returns `None` if the retirement stands.
+/// Judges the identity at the mapped hub without DPS's record. Returns `None` if there is none, or a retirement stands.
 pub fn judge_return(
     device: &DeviceId,
     mapping: &Mapping,
