@@ -31,10 +31,12 @@
 //! | Module | Purpose |
 //! |---|---|
 //! | `members`, `stage` | Read and commit members, and add them to a migration |
-//! | `status` | Why members wait, which of them are revoked, which quota limits them, and whether a rollback is idle |
+//! | `polls` | The DPS budget for devices that show no sign |
+//! | `revoked` | Finds the revoked members, for which nothing waits |
+//! | `status` | Why members wait, which quota limits them, and whether a rollback is idle |
 //! | `groups` | Counts the devices of enrollment groups, and tells the operator how to point them |
 //! | `member` | Performs the reads that the state machine requests |
-//! | `twins` | Restores the twins at a lost hub, and disables the old identities of revoked members |
+//! | `twins` | Restores the twins at a lost hub, and closes a member at both hubs if it is closed at one |
 //! | `split_groups` | Finds the enrollment groups that will undo a move |
 //! | `nudge` | Asks a device to register again. A disconnect leaves a marker in the identity, so any leader can release it. |
 //! | `arrivals` | Follows uninstructed members, stragglers and members without DPS, and checks that canaries connect |
@@ -83,6 +85,8 @@ mod migrator;
 mod moves;
 mod nudge;
 mod omitted;
+mod polls;
+mod revoked;
 mod split_groups;
 mod stage;
 mod status;
@@ -96,8 +100,8 @@ mod worker;
 pub use groups::pointing::name_groups;
 pub use members::chunk_members;
 pub use migrator::{Migrator, MoveProblems};
+pub use revoked::WithoutRevoked;
 pub use stage::{Stager, StagingError, StagingOrder};
-pub use status::revoked::WithoutRevoked;
 pub use survey::sample::sample_members;
 pub use traffic::arm::ArmClient;
 pub use twins::census::twin_fate;

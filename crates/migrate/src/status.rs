@@ -5,4 +5,3 @@ pub mod holds;
 pub mod idle_rollback;
 pub mod quota_waits;
 pub mod reasons;
-pub mod revoked;

@@ -24,7 +24,7 @@ use crate::{observations, present, prompt};
 pub(super) const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Number of polls after which the command stops waiting for automatic completion.
 const IDLE_POLLS_MAX: u32 = 5;
-/// Number of polls for which the command waits until the leader has told stragglers from revoked members.
+/// Number of polls for which the command waits until the leader knows which stragglers are revoked.
 const UNCHECKED_POLLS_MAX: u32 = 10;
 /// Number of polls between two searches for a blocker.
 const BLOCKER_POLLS: u32 = 3;

@@ -20,7 +20,7 @@ use berth_reconcile::{
 pub use self::list::devices_elsewhere;
 use self::list::{Need, Straggler, StragglerList};
 use crate::arrivals::uninstructed::UninstructedArrivals;
-use crate::member::signs::{grant_polls, poll_interval};
+use crate::polls::{grant_polls, poll_interval};
 
 const ROUND_INTERVAL: Duration = Duration::from_secs(1);
 /// A write that began before a device left its migration has ended after this time, and DPS shows it. An earlier read

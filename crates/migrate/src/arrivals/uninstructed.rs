@@ -21,7 +21,7 @@ use tokio::sync::Notify;
 
 use self::ended::SharedCalls;
 use self::search::Search;
-use crate::status::revoked::RevokedMembers;
+use crate::revoked::RevokedMembers;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 

@@ -5,9 +5,8 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
-use berth_core::limits::POLLS_PERCENT;
-use berth_core::{DeviceId, Hub, HubNo, Scope, ScopeNo};
-use berth_reconcile::{BudgetKey, Gate, Priority, RETRY_DELAY, Term, query_of_devices};
+use berth_core::{DeviceId, Hub, HubNo};
+use berth_reconcile::{Priority, Term, query_of_devices};
 use serde_json::Value;
 
 const SELECT: &str = "SELECT deviceId, connectionState FROM devices";
@@ -55,30 +54,6 @@ pub async fn send_query(term: &Term, hub: &Hub, devices: &[&DeviceId], priority:
     let found: HashMap<_, _> = rows.into_iter().collect();
     let row = |device: &&DeviceId| found.get(device.as_str()).copied().unwrap_or_default();
     HubAnswer::Rows(devices.iter().take(count).map(row).collect())
-}
-
-/// Grants up to `wanted` checks of devices that show no sign. Also returns the time until the next one.
-pub fn grant_polls(term: &Term, no: ScopeNo, wanted: usize) -> (usize, Duration) {
-    let snapshot = term.directory.newest();
-    let Some(scope) = snapshot.topology().scope(no) else { return (0, RETRY_DELAY) };
-
-    let gate = Gate::new(&term.azure, scope.name.as_str(), (BudgetKey::Polls(no), poll_rate(term, scope)));
-    for granted in 0..wanted {
-        if let Err(error) = gate.reserve() {
-            return (granted, error.retry_after.max(RETRY_DELAY));
-        }
-    }
-    (wanted, Duration::ZERO)
-}
-
-/// Returns the DPS calls a minute for devices that show no sign.
-pub fn poll_rate(term: &Term, scope: &Scope) -> u64 {
-    (term.quotas.scope_rate(scope) * POLLS_PERCENT / 100).max(1)
-}
-
-/// Returns the time between two such calls.
-pub fn poll_interval(term: &Term, scope: &Scope) -> Duration {
-    Duration::from_micros(60_000_000 / poll_rate(term, scope))
 }
 
 fn parse_row(row: &Value) -> Option<(String, HubRow)> {

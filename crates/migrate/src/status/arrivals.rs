@@ -11,7 +11,7 @@ use berth_reconcile::Leader;
 use parking_lot::Mutex;
 
 use super::quota_waits::QuotaWaits;
-use super::revoked::RevokedMembers;
+use crate::revoked::RevokedMembers;
 
 const SAMPLES_MAX: usize = 200;
 const FIRST_INTERVAL_MS: u64 = 1_000;

@@ -22,8 +22,8 @@ use super::start_limits::start_limits;
 use super::watch::Watch;
 use super::{Context, SLEEP_MAX};
 use crate::member::hubs::probe_hubs;
-use crate::member::signs::grant_polls;
 use crate::members::{ACTOR, ActiveMigration, PendingMember, propose};
+use crate::polls::grant_polls;
 use crate::status::quota_waits::Quota;
 
 /// Wait while the chunk index is incomplete.

@@ -9,6 +9,7 @@ use berth_core::{DeviceId, Status};
 use super::Verifier;
 use crate::azure::gate::Priority;
 use crate::outcome::{Finding, Verification};
+use crate::term::drift::list::DriftAspect;
 
 impl Verifier {
     /// Stores the status that the twin shows. Returns `None` if only a full check can decide.
@@ -16,9 +17,11 @@ impl Verifier {
         let mapping = self.term.mapping(device).ok()??;
         // An enabled identity at a hub that only a move has chosen may be a standby's copy, which must end no revocation.
         let is_confirmed = !mapping.is_switched() || mapping.member.is_some_and(|member| member.is_settled);
+        // A failed revocation leaves the identity enabled. Any update of it would otherwise end the revocation.
+        let is_revoked = self.term.drifts.recorded(device, DriftAspect::DisabledEnrollment).is_some();
         match mapping.status {
             Status::Assigned => {}
-            Status::Disabled if is_confirmed && mapping.standing_mark().is_none() => {}
+            Status::Disabled if is_confirmed && !is_revoked && mapping.standing_mark().is_none() => {}
             _ => return None,
         }
         let query = self.ids.device_query(VerifyTrigger::Poll, device, mapping.epoch).ok()?;

@@ -13,7 +13,8 @@ use berth_reconcile::{DPS_OPERATIONS, Gate, GroupRow, Priority, QUERY_DEVICES_MA
 use parking_lot::Mutex;
 use tokio::sync::{Mutex as AsyncMutex, oneshot};
 
-use crate::member::signs::{HubAnswer, poll_interval, send_query};
+use crate::member::signs::{HubAnswer, send_query};
+use crate::polls::poll_interval;
 
 /// The longest wait between looks.
 pub(super) const LOOK_DELAY_MAX: Duration = Duration::from_mins(45);

@@ -15,7 +15,7 @@ use parking_lot::Mutex;
 use self::signs::Look;
 use super::ended::{LOOK_DELAY_MAX, next_look};
 use super::{Stage, UninstructedArrivals};
-use crate::member::signs::poll_rate;
+use crate::polls::poll_rate;
 
 /// The waits between the looks of an open migration that find nothing.
 const LOOK_DELAYS: Backoff = Backoff::new(Duration::from_secs(10), LOOK_DELAY_MAX);

@@ -21,7 +21,7 @@ use berth_store::machine::{RowDamage, Snapshot};
 use futures_util::{StreamExt, stream};
 use parking_lot::Mutex;
 
-use crate::member::signs::grant_polls;
+use crate::polls::grant_polls;
 
 const ROUND_INTERVAL: Duration = Duration::from_millis(500);
 /// Further disabled members of a migration count like any other.
