@@ -370,3 +370,23 @@ async fn old_identity_stays_disabled_if_the_new_one_has_other_keys() {
     assert_eq!(bed.admitting_hubs(CLOSED), [B]);
     bed.stop().await;
 }
+
+#[tokio::test]
+async fn second_evacuation_enables_the_old_identity_of_a_device_that_arrives() {
+    let bed = during_outage().await;
+    bed.berth(&format!("device remove {CLOSED}")).await;
+    bed.reopen_first_hub().await;
+    bed.within(2, async || bed.admitting_hubs(CLOSED) == [B]).await;
+    bed.berth(&format!("device assign {CLOSED} --hub {B} --scope {SCOPE}")).await;
+    bed.reach(MigrationPhase::Completed).await;
+    bed.pass_query_lag();
+
+    bed.set_outage(B, true).await;
+    bed.berth(&format!("evacuate {B} --to {A} --source-lost --reason outage")).await;
+    bed.within(10, async || bed.assigned_hub(CLOSED).is_none()).await;
+    bed.pass_minutes(1, 10).await;
+    assert_eq!(bed.admitting_hubs(CLOSED), [B], "it still has its old keys");
+    bed.register_at(CLOSED, A).await;
+    bed.within(10, async || bed.admitting_hubs(CLOSED).contains(&A)).await;
+    bed.stop().await;
+}

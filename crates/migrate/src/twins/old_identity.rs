@@ -80,7 +80,7 @@ pub(super) async fn close_old_identity(
 
 /// Returns true if DPS has sent the device to `hub` again. Berth does not poll a retired or removed device, so the directory
 /// may not show that, and the identity in use would be disabled.
-async fn has_returned(
+pub(super) async fn has_returned(
     leader: &Leader,
     hub: &Hub,
     device: &DeviceId,
