@@ -76,12 +76,16 @@ fn fleet_page_prints_documented_output() {
 fn trial_with_reader_roles_attempts_no_write() {
     let page = read_page("fleet.md");
     let (trial, _) = page.split_once("## 6. Allow writes").unwrap();
-    let calls = "berth emulator calls --json | jq -r 'keys[]'";
+    let calls = "berth emulator calls --json | jq -r 'to_entries[] | .key + \" x\" + (.value | tostring)'";
     let output = run(&format!("{}echo '{SEPARATOR}'\n{calls}\n", blocks(trial).concat()));
     for text in ["lacks access to enrollment keys", "DPS refuses to read", "dps.enrollment.attestation 403"] {
         assert!(output.contains(text), "`{text}` is missing from:\n{output}");
     }
-    for call in output.split_once(SEPARATOR).unwrap().1.trim().lines() {
+    let mut calls = Vec::from_iter(output.split_once(SEPARATOR).unwrap().1.trim().lines());
+    // The doctor tests RegistryWrite once at each hub, by deleting an identity that does not exist.
+    let probes = Vec::from_iter(calls.extract_if(.., |call| call.starts_with("hub.identity.delete ")));
+    assert_eq!(probes, ["hub.identity.delete 401 x2"], "{output}");
+    for call in calls {
         // The simulated devices register themselves.
         let reads =
             [".get ", ".list ", ".query ", ".attestation ", ".statistics.", "arm.hub.", "entra.", "device."];
