@@ -1,5 +1,7 @@
 //! The steps of an outage of the first hub, and of the way home.
 
+use std::time::Duration;
+
 use berth_azure::hub::TwinChange;
 use berth_azure::{DeviceKey, IfMatch, SharedKey};
 use serde_json::{Value, json};
@@ -72,11 +74,12 @@ impl AzureBed {
         self.within(10, async || self.twin_of_member(id).await == state).await;
     }
 
-    /// Runs a command that waits for the node's clock.
+    /// Runs a command that waits for the node's clock. Its own pauses take real time, so real time limits the wait.
     pub async fn try_berth_in_time(&self, line: &str) -> (u8, String) {
         tokio::select! {
             result = self.try_berth(line) => result,
-            _ = self.soon(10, async || false) => unreachable!(),
+            _ = self.soon(u32::MAX, async || false) => unreachable!(),
+            () = tokio::time::sleep(Duration::from_mins(5)) => panic!("`{line}` has not ended"),
         }
     }
 
