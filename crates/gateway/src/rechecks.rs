@@ -152,7 +152,7 @@ fn is_news(change: Change, mapping: Option<&Mapping>) -> bool {
     match change {
         Change::Disable => status != Some(MappingStatus::Disabled),
         Change::Enable => status == Some(MappingStatus::Disabled),
-        // A device that has moved may have left an identity at a lost hub. The leader disables that once the device is retired.
+        // A device that has moved may have left an identity at a lost hub. The leader disables that once it has seen the deletion.
         Change::Delete => {
             status == Some(MappingStatus::Assigned)
                 && mapping.is_some_and(|mapping| mapping.origin() == Origin::Migrated)

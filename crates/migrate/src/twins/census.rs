@@ -60,7 +60,7 @@ pub struct ClosedMember {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Closure {
     Disabled,
-    /// It was retired or removed after its arrival, and before Berth could read its twin at the lost hub.
+    /// It was deleted, retired or removed after its arrival, and before Berth could read its twin at the lost hub.
     DeletedInOutage,
     /// The same, at any other time. The hub may have been shut down since, so nothing waits for it.
     DeletedLater,

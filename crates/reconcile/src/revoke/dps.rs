@@ -78,7 +78,7 @@ impl WayIn {
         if self.is_disabled {
             return Ok(None);
         }
-        // Without its keys, Berth cannot tell whose it is.
+        // Only its keys show which device the enrollment belongs to.
         self.keys_read.clone()?;
         let detail = format!(
             "`{id}` registers with the same device ID, but has no key that Berth knows as the device's; disable it if it is the device's"

@@ -15,7 +15,7 @@ use crate::outcome::{FailureCause, QueryError, QueryResult};
 const UNREADABLE: &str = "the scope has no DPS host or no credential; disable the device's enrollment yourself, or set \
     both with `berth scope update` and repeat the command";
 
-/// What the device's own scope and hubs have shown.
+/// The facts that the device's own scope and hubs have shown.
 pub(super) struct Traces {
     pub(super) hubs: BTreeSet<HubNo>,
     pub(super) credentials: Vec<Secret>,

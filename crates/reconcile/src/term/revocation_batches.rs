@@ -1,4 +1,4 @@
-//! What the revocations of one command share, so that a long list repeats no listing and no test of a right.
+//! The state that one command's revocations share, so that a long list does not repeat listings or tests of rights.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
