@@ -27,7 +27,7 @@ use berth_proto::method::PLAN_MIGRATION;
 use berth_proto::v1;
 use http::header::{ALLOW, CONTENT_SECURITY_POLICY, LOCATION, REFERRER_POLICY};
 use http::{HeaderValue, Method, Request, Response, StatusCode, Uri};
-use maud::Markup;
+use maud::Html;
 use serde::de::DeserializeOwned;
 use tonic::body::Body;
 
@@ -92,19 +92,19 @@ enum View {
 
 struct Page {
     title: String,
-    content: Markup,
+    content: Html,
     /// A live page reloads its content every few seconds.
     is_live: bool,
     status: StatusCode,
 }
 
 impl View {
-    fn live(title: impl Into<String>, content: Markup) -> Self {
+    fn live(title: impl Into<String>, content: Html) -> Self {
         Self::Page(Page { title: title.into(), content, is_live: true, status: StatusCode::OK })
     }
 
     /// A page that does not reload. It has the status of `problem`, if it shows one.
-    fn still(title: impl Into<String>, content: Markup, problem: Option<&Problem>) -> Self {
+    fn still(title: impl Into<String>, content: Html, problem: Option<&Problem>) -> Self {
         let status = problem.map_or(StatusCode::OK, Problem::status);
         Self::Page(Page { title: title.into(), content, is_live: false, status })
     }
@@ -217,7 +217,8 @@ fn fail(problem: &Problem, frame: Frame, may_reload: bool) -> Response<Content> 
 
 fn html(page: Page, frame: Frame) -> Response<Content> {
     // maud escapes markup, but not the characters that reorder a line.
-    let document = berth_io::terminal::escape_page(&layout::document(&page, frame).0).into_owned();
+    let document =
+        berth_io::terminal::escape_page(&layout::document(&page, frame).into_string()).into_owned();
     let mut response = respond(page.status, "text/html; charset=utf-8", document);
     response.headers_mut().insert(CONTENT_SECURITY_POLICY, HeaderValue::from_static(POLICY));
     // `no-referrer` would also hide the origin of the console's own forms.

@@ -15,7 +15,7 @@ use berth_ops::review::Review;
 use berth_ops::start::{Disconnect, NewMove, Request};
 use berth_proto::v1;
 use http::StatusCode;
-use maud::{Markup, html};
+use maud::{Html, html};
 use serde::{Deserialize, Serialize};
 use v1::precondition::Condition;
 use v1::set_state_request::Target;
@@ -96,13 +96,13 @@ pub(super) struct Proposal {
     pub(super) is_dangerous: bool,
     pub(super) back: String,
     /// Form fields that modify the action.
-    pub(super) options: Option<Markup>,
+    pub(super) options: Option<Html>,
     /// `None` while a required option is missing.
     pub(super) result: Option<Result<Done, Problem>>,
 }
 
 pub(super) struct Done {
-    pub(super) effect: Markup,
+    pub(super) effect: Html,
     /// The page to open after the change. Without it, the effect is shown.
     pub(super) next: Option<String>,
 }
@@ -173,7 +173,7 @@ pub(super) async fn serve(visit: &Visit) -> Result<View, Problem> {
     Ok(View::still(&proposal.title, page(&proposal, &query, &change, is_outdated), problem))
 }
 
-fn page(proposal: &Proposal, query: &Query, change: &Change, is_outdated: bool) -> Markup {
+fn page(proposal: &Proposal, query: &Query, change: &Change, is_outdated: bool) -> Html {
     let address = format!("action?{}", serde_html_form::to_string(query).unwrap_or_default());
     let class = if proposal.is_dangerous { "danger solid" } else { "primary" };
     let confirmation = confirmation(change, html! {}, (proposal.button, class), &proposal.back);
@@ -206,7 +206,7 @@ fn page(proposal: &Proposal, query: &Query, change: &Change, is_outdated: bool) 
     }
 }
 
-pub(super) fn outdated_notice() -> Markup {
+pub(super) fn outdated_notice() -> Html {
     let text = html! { p { "Nothing was applied. Review the new dry run, and confirm it." } };
     html! { div role="alert" { (widgets::notice(Tone::Warning, "The options have changed", text)) } }
 }
@@ -219,10 +219,10 @@ pub(super) fn can_resend(problem: &Problem) -> bool {
 /// The part of a form that applies a change: any consent, the reason, the request ID and the buttons.
 pub(super) fn confirmation(
     change: &Change,
-    consent: Markup,
+    consent: Html,
     (button, class): (&str, &str),
     back: &str,
-) -> Markup {
+) -> Html {
     let request_id =
         berth_json::format::text(&change.request_id).unwrap_or_else(|| uuid::Uuid::now_v7().to_string());
     card(
@@ -329,7 +329,7 @@ async fn evacuate(visit: &Visit, query: &Query, change: Change) -> Result<Propos
 }
 
 /// Puts the one decision first that an evacuation of a hub that is down needs.
-fn show_evacuation(mut plan: Plan) -> Markup {
+fn show_evacuation(mut plan: Plan) -> Html {
     let is_down = plan.risks.iter().any(|risk| risk.is(RiskKind::OriginDown));
     // Each read of such a hub has failed, and those errors would bury the advice.
     plan.risks.retain(|risk| !is_down || !(risk.is(RiskKind::OriginDown) || risk.is(RiskKind::NotChecked)));
@@ -345,7 +345,7 @@ fn show_evacuation(mut plan: Plan) -> Markup {
     }
 }
 
-pub(super) fn nudge_fields(query: &Query) -> Markup {
+pub(super) fn nudge_fields(query: &Query) -> Html {
     html! {
         (widgets::field("nudge", "Nudge method", &query.nudge, "A direct method that makes a connected device register again."))
         (widgets::field("nudge_property", "Nudge property", &query.nudge_property, "A desired twin property that does so instead."))
@@ -364,7 +364,7 @@ pub(super) fn parse_disconnect(typed: &str) -> Result<Option<NonZeroU32>, Proble
     })
 }
 
-pub(super) fn disconnect_field(seconds: &str) -> Markup {
+pub(super) fn disconnect_field(seconds: &str) -> Html {
     let hint = "Disables each identity for 10 to 1,800 seconds instead. Run berth drill first.";
     widgets::field("disconnect", "Disconnect", seconds, hint)
 }

@@ -2,7 +2,7 @@
 
 use berth_json::names;
 use berth_proto::v1;
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::View;
 use super::text::{bytes, count, duration, words};
@@ -69,7 +69,7 @@ pub(super) fn show(status: &v1::StatusResponse) -> View {
     View::live("Cluster", content)
 }
 
-fn backup(backup: Option<&v1::BackupStatus>) -> Markup {
+fn backup(backup: Option<&v1::BackupStatus>) -> Html {
     let Some(backup) = backup else { return stat("Last backup", "–", "no schedule is set") };
     let age = backup.age_seconds.map_or("None".to_owned(), |age| format!("{} ago", duration(age)));
     stat("Last backup", age, format!("every {}", duration(backup.interval_seconds)))

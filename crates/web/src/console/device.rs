@@ -4,7 +4,7 @@ use berth_core::DeviceId;
 use berth_core::reachability::Diagnosis;
 use berth_json::names;
 use berth_proto::v1;
-use maud::{Markup, html};
+use maud::{Html, html};
 use serde::Deserialize;
 use v1::get_request::Device;
 
@@ -20,7 +20,7 @@ struct Query {
     id: String,
 }
 
-pub(super) fn status_badge(mapping: &v1::Mapping) -> Markup {
+pub(super) fn status_badge(mapping: &v1::Mapping) -> Html {
     let tone = match mapping.status() {
         v1::MappingStatus::Failed => Tone::Bad,
         v1::MappingStatus::Disabled => Tone::Warning,
@@ -97,7 +97,7 @@ pub(super) async fn show(visit: &Visit) -> Result<View, Problem> {
 }
 
 /// Says whether calls can reach a device. This makes no Azure call.
-pub(super) async fn diagnosis(visit: &Visit, id: &str) -> Markup {
+pub(super) async fn diagnosis(visit: &Visit, id: &str) -> Html {
     let Some(diagnosis) = queries::explain(&visit.rpc, id).await else { return html! {} };
     let (tone, title) = match diagnosis.kind.as_str() {
         Diagnosis::CONNECTED => (Tone::Good, "Reachable"),
@@ -122,7 +122,7 @@ pub(super) async fn diagnosis(visit: &Visit, id: &str) -> Markup {
     widgets::messages(tone, title, &[diagnosis.summary, next_step])
 }
 
-fn move_notice(active: &v1::Move) -> Markup {
+fn move_notice(active: &v1::Move) -> Html {
     widgets::notice(
         Tone::Busy,
         if active.returning { "Returning" } else { "Moving" },

@@ -6,7 +6,7 @@
 use std::time::{Duration, Instant};
 
 use berth_proto::v1;
-use maud::{Markup, html};
+use maud::{Html, html};
 use serde::Deserialize;
 
 use super::device::status_badge;
@@ -133,7 +133,7 @@ pub(super) async fn list(visit: &Visit) -> Result<View, Problem> {
     Ok(View::still("Devices", content, found.as_ref().err()))
 }
 
-fn results(visit: &Visit, query: &Query, found: &Found) -> Markup {
+fn results(visit: &Visit, query: &Query, found: &Found) -> Html {
     let Query { search, hub, stamp, labels, page_token, .. } = query;
     let (is_search, is_whole) = (!search.is_empty(), page_token.is_empty() && found.token.is_empty());
     let is_filtered = !(hub.is_empty() && stamp.is_empty() && labels.is_empty());

@@ -4,7 +4,7 @@ use berth_json::azure_advice;
 use berth_json::names::{self, Name};
 use berth_json::risk::RiskKind;
 use berth_proto::v1;
-use maud::{Markup, html};
+use maud::{Html, html};
 use serde::Deserialize;
 
 use super::text::{count, counted, duration, link, seconds_since, words};
@@ -63,7 +63,7 @@ pub(super) async fn list(visit: &Visit) -> Result<View, Problem> {
     Ok(View::live("Drift", content))
 }
 
-pub(super) fn table_of(visit: &Visit, records: &[v1::DriftRecord]) -> Markup {
+pub(super) fn table_of(visit: &Visit, records: &[v1::DriftRecord]) -> Html {
     let columns = ["Device", "Class", "In the directory", "In Azure", "Resolve"];
     let columns = &columns[..columns.len() - usize::from(!visit.can_operate())];
     let rows = records.iter().map(|record| {
@@ -84,19 +84,19 @@ pub(super) fn table_of(visit: &Visit, records: &[v1::DriftRecord]) -> Markup {
     table("Drift records", columns, rows.collect())
 }
 
-pub(super) fn side(side: Option<&v1::DriftSide>) -> Markup {
+pub(super) fn side(side: Option<&v1::DriftSide>) -> Html {
     let (hub, status) = side.map_or(("", None), |side| (side.hub.as_str(), side.status));
     html! { (object("hub", hub)) @if let Some(status) = status { small { (words(names::status(status))) } } }
 }
 
-fn no_sweep() -> Markup {
+fn no_sweep() -> Html {
     empty(
         "This leader has not run a sweep",
         html! { p { "A sweep compares every device with the listings of DPS and the hubs." } },
     )
 }
 
-fn sweep_facts(sweep: &v1::Sweep) -> Markup {
+fn sweep_facts(sweep: &v1::Sweep) -> Html {
     let tone = match sweep.state() {
         v1::SweepState::Completed => Tone::Good,
         v1::SweepState::Running => Tone::Busy,

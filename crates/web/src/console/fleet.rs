@@ -12,7 +12,7 @@ use berth_ops::read;
 use berth_proto::convert::NEWEST_FIRST;
 use berth_proto::v1;
 use http::StatusCode;
-use maud::{Markup, html};
+use maud::{Html, html};
 use serde::Deserialize;
 
 use super::text::{count, counted, link, percent};
@@ -41,7 +41,7 @@ struct Query {
 }
 
 /// Shows the leader's findings about the fleet.
-async fn warnings(visit: &Visit) -> Markup {
+async fn warnings(visit: &Visit) -> Html {
     if visit.is_cut_off() {
         return html! {};
     }
@@ -113,7 +113,7 @@ pub(super) async fn overview(visit: &Visit) -> Result<View, Problem> {
 }
 
 /// Lists each stamp with its hubs.
-fn places_table(visit: &Visit, places: &v1::GetCapacityResponse, query: &Query) -> Markup {
+fn places_table(visit: &Visit, places: &v1::GetCapacityResponse, query: &Query) -> Html {
     let filter = query.filter.trim().to_lowercase();
     let mut groups: BTreeMap<_, _> = places.stamps.iter().map(|stamp| (&stamp.name, vec![stamp])).collect();
     for hub in places.hubs.iter().filter(|hub| hub.name.contains(&filter) || hub.stamp.contains(&filter)) {
@@ -139,7 +139,7 @@ fn places_table(visit: &Visit, places: &v1::GetCapacityResponse, query: &Query) 
 }
 
 /// Lists the first stamps and hubs whose name contains `part`, if there are any.
-pub(super) fn named(visit: &Visit, places: &v1::GetCapacityResponse, part: &str) -> Markup {
+pub(super) fn named(visit: &Visit, places: &v1::GetCapacityResponse, part: &str) -> Html {
     let found = places.stamps.iter().chain(&places.hubs).filter(|place| place.name.contains(part));
     let rows = Vec::from_iter(
         found.take(HIGHLIGHTS_MAX).map(|place| Row { class: None, ..row(visit, place, &places.hubs) }),
@@ -161,7 +161,7 @@ fn outages(visit: &Visit, usage: &v1::Usage, hubs: &[v1::Usage]) -> Vec<v1::Cond
     }
 }
 
-fn state(usage: &v1::Usage, hubs_down: usize) -> Markup {
+fn state(usage: &v1::Usage, hubs_down: usize) -> Html {
     let label = match usage.kind() {
         v1::TopologyKind::Stamp => format!("{} down", counted(hubs_down as u64, "hub")),
         _ => "Down".to_owned(),
@@ -203,7 +203,7 @@ fn hard_limit(usage: &v1::Usage) -> Option<u64> {
     if usage.kind() == v1::TopologyKind::Hub { Some(Capacity { soft, hard }.hub_limit()) } else { hard }
 }
 
-fn usage_bar(usage: &v1::Usage) -> Markup {
+fn usage_bar(usage: &v1::Usage) -> Html {
     let Some(limit) = limit(usage) else { return html! { span.muted { "No limit" } } };
     let (used, capacity) = (usage.devices + usage.reserved, usage.capacity.unwrap_or_default());
     let soft = capacity.soft.unwrap_or(u64::MAX);

@@ -2,7 +2,7 @@
 
 use berth_proto::v1;
 use http::StatusCode;
-use maud::{DOCTYPE, Markup, html};
+use maud::{DOCTYPE, Html, html};
 
 use super::Page;
 use super::cluster::health;
@@ -58,7 +58,7 @@ const SECTIONS: [(Section, &str, &str, &str); 5] = [
     (Section::Cluster, "Cluster", "cluster", "M3 3h14v6H3zM3 11h14v6H3zM6 6h1M6 14h1"),
 ];
 
-pub(super) fn document(page: &Page, frame: Frame) -> Markup {
+pub(super) fn document(page: &Page, frame: Frame) -> Html {
     html! {
         (DOCTYPE)
         html lang="en" {
@@ -84,7 +84,7 @@ pub(super) fn document(page: &Page, frame: Frame) -> Markup {
     }
 }
 
-fn sidebar(current: Section, overview: Option<&Overview>) -> Markup {
+fn sidebar(current: Section, overview: Option<&Overview>) -> Html {
     let marker = |section| {
         let overview = overview?;
         let number = match section {
@@ -115,7 +115,7 @@ fn sidebar(current: Section, overview: Option<&Overview>) -> Markup {
     }
 }
 
-fn top_bar(Frame { overview, session, .. }: Frame) -> Markup {
+fn top_bar(Frame { overview, session, .. }: Frame) -> Html {
     html! {
         header.top {
             @if overview.is_some() {

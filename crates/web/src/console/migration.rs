@@ -9,7 +9,7 @@ use berth_json::waiting::main_reasons;
 use berth_json::{format, names, parse};
 use berth_proto::kinds::ConditionKind;
 use berth_proto::v1;
-use maud::{Markup, html};
+use maud::{Html, html};
 use serde::Deserialize;
 use v1::MigrationPhase as Phase;
 
@@ -40,7 +40,7 @@ pub(super) fn title(migration: &v1::Migration) -> String {
 }
 
 /// Shows the members that Azure has confirmed.
-pub(super) fn bar(migration: &v1::Migration, progress: Progress) -> Markup {
+pub(super) fn bar(migration: &v1::Migration, progress: Progress) -> Html {
     let tone = match migration.phase() {
         Phase::Paused | Phase::RollingBack => Tone::Warning,
         _ if Progress::of(migration).is_all_confirmed() => Tone::Good,
@@ -49,7 +49,7 @@ pub(super) fn bar(migration: &v1::Migration, progress: Progress) -> Markup {
     widgets::bar(tone, progress.confirmed, 0, progress.members)
 }
 
-pub(super) fn route(migration: &v1::Migration) -> Markup {
+pub(super) fn route(migration: &v1::Migration) -> Html {
     let spec = migration.spec.as_ref();
     let source = match spec.and_then(selector) {
         None => html! { "Listed devices" },
@@ -150,7 +150,7 @@ pub(super) async fn show(visit: &Visit) -> Result<View, Problem> {
     Ok(View::live(title(&migration), content))
 }
 
-fn waves(migration: &v1::Migration) -> Markup {
+fn waves(migration: &v1::Migration) -> Html {
     let columns = ["Wave", "State", "Confirmed by Azure", "#Staged", "#Instructed", "#Unconfirmed"];
     let rows = migration.waves.iter().enumerate().map(|(index, wave)| {
         let (progress, members) = (Progress::of_wave(migration, wave), wave.members.unwrap_or_default());
@@ -173,7 +173,7 @@ fn waves(migration: &v1::Migration) -> Markup {
     table("Wave progress", &columns, rows.collect())
 }
 
-fn history(migration: &v1::Migration) -> Markup {
+fn history(migration: &v1::Migration) -> Html {
     html! { ol.history { @for change in migration.history.iter().rev() {
         li {
             strong { (words(names::migration_phase(change.phase))) } " by " (change.actor)
@@ -183,7 +183,7 @@ fn history(migration: &v1::Migration) -> Markup {
     } } }
 }
 
-fn settings(migration: &v1::Migration, spec: &v1::MigrationSpec) -> Markup {
+fn settings(migration: &v1::Migration, spec: &v1::MigrationSpec) -> Html {
     let ramp = spec.ramp.clone().unwrap_or_default();
     html! { dl.facts {
         (fact("Mode", if is_cut_over(migration) { "Cut-over" } else { "Handover" }))

@@ -15,7 +15,7 @@ use berth_proto::kinds::ConditionKind;
 use berth_proto::method::STAGE_MIGRATION;
 use berth_proto::v1;
 use http::StatusCode;
-use maud::{Markup, html};
+use maud::{Html, html};
 use v1::{MigrationPhase as Phase, MigrationVerb as Verb};
 
 use super::action::{Change, Done, Proposal, Query, nudge_fields, parse_disconnect};
@@ -72,7 +72,7 @@ fn is_following(migration: &v1::Migration) -> bool {
 }
 
 /// Offers a second evacuation that declares the source lost, if the first one cannot move its devices without that.
-pub(super) fn lost_source_button(visit: &Visit, migration: &v1::Migration) -> Option<Markup> {
+pub(super) fn lost_source_button(visit: &Visit, migration: &v1::Migration) -> Option<Html> {
     let spec = migration.spec.as_ref()?;
     let source = selector(spec)?;
     let is_down = |condition: &v1::Condition| {
@@ -120,7 +120,7 @@ pub(super) fn name_buttons(visit: &Visit, migration: &v1::Migration, message: &s
     named
 }
 
-pub(super) fn buttons(migration: &v1::Migration, blocker: Option<&Risk>) -> Markup {
+pub(super) fn buttons(migration: &v1::Migration, blocker: Option<&Risk>) -> Html {
     let seen = last_change(migration).to_string();
     let unaccepted = blocker.map(|blocker| blocker.accept.join(",")).unwrap_or_default();
     let accept =
@@ -227,7 +227,7 @@ fn is_first_view(visit: &Visit) -> Result<bool, Problem> {
 /// The risks of an action that moves devices.
 #[derive(Default)]
 struct Reviewed {
-    risks: Markup,
+    risks: Html,
     /// The kinds that the page offers to accept.
     offered: RiskKinds,
     refusal: Option<Unaccepted>,
@@ -264,7 +264,7 @@ async fn review(visit: &Visit, action: &Action, migration: &v1::Migration, dry_r
 }
 
 /// The box carries the kinds that its label shows, so a risk that appears later needs a new tick.
-fn accept_option(accepted: RiskKinds, offered: RiskKinds) -> Markup {
+fn accept_option(accepted: RiskKinds, offered: RiskKinds) -> Html {
     let kinds = accepted | offered;
     html! { label.check {
         input type="checkbox" name="accept" value=(kinds) checked[offered.is_empty()];
@@ -295,7 +295,7 @@ fn describe(
     migration: &v1::Migration,
     query: &Query,
     accepted: RiskKinds,
-) -> (Option<Action>, Markup, Option<Markup>) {
+) -> (Option<Action>, Html, Option<Html>) {
     let wave = next_wave(migration);
     let size = counted(migration.waves.get(wave as usize).map_or(0, |wave| wave_members(wave).0), "device");
     let release = match is_cut_over(migration) {

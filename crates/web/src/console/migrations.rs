@@ -11,7 +11,7 @@ use berth_json::waiting::Reason;
 use berth_proto::convert::NEWEST_FIRST;
 use berth_proto::v1;
 use futures_util::future::join_all;
-use maud::{Markup, html};
+use maud::{Html, html};
 use serde::Deserialize;
 use v1::{MemberOutcome, MemberPhase, MigrationPhase as Phase};
 
@@ -92,7 +92,7 @@ pub(super) async fn observe<'a>(visit: &Visit, migrations: &'a [v1::Migration]) 
 }
 
 /// Shows the cause and the next step of at most `limit` blocked migrations.
-pub(super) fn blocked_banner(visit: &Visit, migrations: &[Observed<'_>], limit: usize) -> Markup {
+pub(super) fn blocked_banner(visit: &Visit, migrations: &[Observed<'_>], limit: usize) -> Html {
     let blocked =
         Vec::from_iter(migrations.iter().filter_map(|seen| Some((seen.entry, seen.blocker.as_ref()?))));
     html! { @if !blocked.is_empty() { (widgets::notice(Tone::Bad, "Blocked", html! { ul {
@@ -104,7 +104,7 @@ pub(super) fn blocked_banner(visit: &Visit, migrations: &[Observed<'_>], limit: 
     } })) } }
 }
 
-pub(super) fn table_of(migrations: &[Observed<'_>]) -> Markup {
+pub(super) fn table_of(migrations: &[Observed<'_>]) -> Html {
     let columns = ["Migration", "Phase", "Source and target", "Confirmed by Azure", "#Lookups switched"];
     table("Migration list", &columns, migrations.iter().map(migration_row).collect())
 }

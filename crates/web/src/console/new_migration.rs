@@ -16,7 +16,7 @@ use berth_ops::start::{Disconnect, NewMove, Request};
 use berth_proto::token::PlanToken;
 use berth_proto::v1;
 use http::StatusCode;
-use maud::{Markup, html};
+use maud::{Html, html};
 use serde::{Deserialize, Serialize};
 
 use super::action::{Change, can_resend, confirmation, disconnect_field, outdated_notice, parse_disconnect};
@@ -270,7 +270,7 @@ async fn check_plan(visit: &Visit, form: &Form, shown: &Planned, new: &NewMove) 
     Ok(())
 }
 
-fn fields(form: &Form, places: &v1::GetCapacityResponse) -> Markup {
+fn fields(form: &Form, places: &v1::GetCapacityResponse) -> Html {
     html! { div.body {
         (field("name", "Name", &form.name, ""))
         fieldset {
@@ -311,7 +311,7 @@ fn result(
     form: &Form,
     shown: Option<u64>,
     change: &Change,
-) -> Markup {
+) -> Html {
     let losses = review.losses();
     let mut label = "Move the devices despite the effects above".to_owned();
     if !losses.is_empty() {

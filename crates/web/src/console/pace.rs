@@ -5,7 +5,7 @@ use berth_json::next_steps::awaited_command;
 use berth_json::progress::Progress;
 use berth_json::standstill::{Standstill, quiet_seconds};
 use berth_proto::v1;
-use maud::{Markup, html};
+use maud::{Html, html};
 use v1::MigrationPhase as Phase;
 
 use super::text::{self, count};
@@ -16,7 +16,7 @@ const PACE_SECONDS_MIN: u64 = 5;
 /// The width and the height of the chart, in its own coordinates.
 const CHART_SIZE: u64 = 1_000;
 
-pub(super) fn last_arrival(observed: &v1::GetObservationsResponse) -> Markup {
+pub(super) fn last_arrival(observed: &v1::GetObservationsResponse) -> Html {
     let Some(age) = quiet_seconds(observed).map(text::duration) else { return html! {} };
     match observed.last_arrival {
         Some(at) => stat("Last arrival", format!("{age} ago"), widgets::time(Some(at))),
@@ -25,7 +25,7 @@ pub(super) fn last_arrival(observed: &v1::GetObservationsResponse) -> Markup {
 }
 
 /// Shows the average rate since the start, and the time left at that rate.
-pub(super) fn time_left(migration: &v1::Migration, standstill: Option<&Standstill>) -> Markup {
+pub(super) fn time_left(migration: &v1::Migration, standstill: Option<&Standstill>) -> Html {
     if standstill.is_some_and(|standstill| standstill.stalled) || awaited_command(migration).is_some() {
         return html! {};
     }
@@ -51,7 +51,7 @@ pub(super) fn time_left(migration: &v1::Migration, standstill: Option<&Standstil
 }
 
 /// Draws the leader's samples. The top of the chart stands for all `members`.
-pub(super) fn chart(observed: &v1::GetObservationsResponse, members: u64) -> Markup {
+pub(super) fn chart(observed: &v1::GetObservationsResponse, members: u64) -> Html {
     let [first, .., last] = observed.arrival_samples.as_slice() else { return html! {} };
     let seconds = |sample: &v1::ArrivalSample| text::seconds_between(first.time, sample.time);
     let scale = |part: u64, whole: u64| part.min(whole).saturating_mul(CHART_SIZE) / whole.max(1);

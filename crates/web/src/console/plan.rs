@@ -3,12 +3,12 @@
 use berth_json::plan::{Conflict, Plan};
 use berth_json::risk::texts;
 use berth_proto::v1::RiskSeverity;
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::text::{count, counted, duration};
 use super::widgets::{Row, Tone, badge, commands, message, messages, row, stat, table};
 
-pub(super) fn show(plan: &Plan) -> Markup {
+pub(super) fn show(plan: &Plan) -> Html {
     let takes = |millis: u64| duration(millis.div_ceil(1_000));
     let advice = |severity| texts(plan.advice.iter().filter(|advice| advice.has_severity(severity)));
     html! {

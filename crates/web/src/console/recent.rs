@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use berth_json::names;
 use berth_proto::v1;
-use maud::{Markup, html};
+use maud::{Html, html};
 use v1::watch_request::Start;
 
 use super::text::{count, counted, seconds_between, sentence_case};
@@ -92,7 +92,7 @@ fn add(entries: &mut Vec<Entry>, mut message: v1::WatchResponse) {
     entries.push(entry);
 }
 
-pub(super) async fn card(visit: &Visit, revision: u64, places: &v1::GetCapacityResponse) -> Markup {
+pub(super) async fn card(visit: &Visit, revision: u64, places: &v1::GetCapacityResponse) -> Html {
     let mut places = Vec::from_iter(places.stamps.iter().chain(&places.hubs));
     let start = Some(Start::Last(REVISIONS_MAX));
     let request = v1::WatchRequest { start, summarize: true, ..Default::default() };
@@ -111,7 +111,7 @@ pub(super) async fn card(visit: &Visit, revision: u64, places: &v1::GetCapacityR
 
 /// The history records no states, so the newest entry of a stamp or hub takes its current state out of `places`.
 /// That entry may have changed something else.
-fn describe(entry: &Entry, places: &mut Vec<&v1::Usage>) -> Markup {
+fn describe(entry: &Entry, places: &mut Vec<&v1::Usage>) -> Html {
     html! {
         @for wave in &entry.waves { p {
             strong {
@@ -137,7 +137,7 @@ fn describe(entry: &Entry, places: &mut Vec<&v1::Usage>) -> Markup {
     }
 }
 
-fn devices(summary: &v1::ChangeSummary, is_partial: bool) -> Markup {
+fn devices(summary: &v1::ChangeSummary, is_partial: bool) -> Html {
     let v1::ChangeSummary { created, moved, updated, removed, device_id, from, to } = summary;
     let kinds = [(created, "created"), (moved, "moved"), (updated, "updated"), (removed, "removed")];
     let at_least = if is_partial { "at least " } else { "" };

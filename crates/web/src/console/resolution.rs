@@ -5,7 +5,7 @@ use berth_json::names;
 use berth_json::reconcile::describe_end;
 use berth_proto::v1::{self, DriftResolution};
 use http::StatusCode;
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::Visit;
 use super::action::{Change, Done, Proposal, Query};
@@ -81,7 +81,7 @@ async fn check_unchanged(visit: &Visit, id: &str, shown: Option<&v1::DriftRecord
     Err(Problem::new(StatusCode::PRECONDITION_FAILED, "REVISION_MISMATCH", detail))
 }
 
-fn describe(record: &v1::DriftRecord, how: DriftResolution, is_planned: bool) -> Markup {
+fn describe(record: &v1::DriftRecord, how: DriftResolution, is_planned: bool) -> Html {
     let hub = |side: &Option<v1::DriftSide>| {
         side.as_ref().map(|side| side.hub.clone()).filter(|hub| !hub.is_empty())
     };

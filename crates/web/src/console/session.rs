@@ -7,7 +7,7 @@ use http::header::{AUTHORIZATION, COOKIE, HOST, ORIGIN, SET_COOKIE};
 use http::request::Parts;
 use http::uri::Authority;
 use http::{HeaderValue, Method, Request, Response, StatusCode};
-use maud::{Markup, html};
+use maud::{Html, html};
 use percent_encoding::{percent_decode, utf8_percent_encode};
 use serde::Deserialize;
 use tonic::body::Body;
@@ -156,7 +156,7 @@ impl Session {
     }
 
     /// The top bar's button. `overview` is `None` if the node has refused the caller.
-    pub(super) fn button(&self, overview: Option<&Overview>) -> Markup {
+    pub(super) fn button(&self, overview: Option<&Overview>) -> Html {
         html! {
             @if self.is_signed_in {
                 form method="post" action="sign-out" { button { "Sign out" } }
@@ -173,7 +173,7 @@ impl Session {
         response
     }
 
-    fn form(&self, status: StatusCode, next: &str, notice: Markup) -> Response<Content> {
+    fn form(&self, status: StatusCode, next: &str, notice: Html) -> Response<Content> {
         let content = html! { div.sign-in {
             (heading(None, "Sign in", html! {}, html! {}))
             (notice)

@@ -6,7 +6,7 @@ use berth_json::history::{Cause, DeviceHistory, Transition};
 use berth_json::migration::number;
 use berth_proto::method::WATCH;
 use berth_proto::v1;
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::Visit;
 use super::text::{counted, sentence_case};
@@ -23,12 +23,12 @@ pub(super) fn is_shown(visit: &Visit, version: u64) -> bool {
 }
 
 /// Tells the script to keep a [`versioned`] part.
-pub(super) fn unchanged() -> Markup {
+pub(super) fn unchanged() -> Html {
     html! { div data-unchanged {} }
 }
 
 /// Marks a part that comes from the history. A failed read has no version, so the next refresh repeats it.
-pub(super) fn versioned(version: Option<u64>, content: Markup) -> Markup {
+pub(super) fn versioned(version: Option<u64>, content: Html) -> Html {
     html! { div data-version=(version.map(|version| version.to_string()).unwrap_or_default()) { (content) } }
 }
 
@@ -37,7 +37,7 @@ pub(super) async fn read(
     visit: &Visit,
     request: v1::WatchRequest,
     add: &mut (dyn FnMut(v1::WatchResponse) + Send),
-) -> Result<v1::HistoryPoint, Markup> {
+) -> Result<v1::HistoryPoint, Html> {
     if visit.is_cut_off() {
         return Err(html! { "The history is unavailable without a quorum." });
     }
@@ -57,8 +57,8 @@ pub(super) async fn read(
 }
 
 pub(super) struct DeviceTimeline {
-    pub(super) card: Markup,
-    pub(super) last_change: Markup,
+    pub(super) card: Html,
+    pub(super) last_change: Html,
     pub(super) ends_with_removal: bool,
 }
 
@@ -106,7 +106,7 @@ pub(super) async fn of_device(visit: &Visit, id: &str, version: u64) -> DeviceTi
     }
 }
 
-fn describe(event: v1::DeviceEvent) -> Markup {
+fn describe(event: v1::DeviceEvent) -> Html {
     let (before, after) = (event.before.clone().unwrap_or_default(), event.after.clone().unwrap_or_default());
     // The scope, registration ID and labels that `state` has and `other` lacks.
     let own = |state: &v1::DeviceState, other: &v1::DeviceState| {
@@ -130,7 +130,7 @@ fn describe(event: v1::DeviceEvent) -> Markup {
 }
 
 /// Names the hubs before and after a change. They are not links, because a hub may have been deleted since.
-pub(super) fn route(from: &str, to: &str) -> Markup {
+pub(super) fn route(from: &str, to: &str) -> Html {
     let hops = if from == to { [("on", to), ("", "")] } else { [("from", from), ("to", to)] };
     html! { @for (word, hub) in hops {
         @if !hub.is_empty() { " " span.hop { span.muted { (word) } " " (hub) } }
@@ -138,7 +138,7 @@ pub(super) fn route(from: &str, to: &str) -> Markup {
 }
 
 /// One item of a timeline. `revisions` are the first and the last one that it covers.
-pub(super) fn entry(title: Markup, change: &v1::Change, (first, last): (u64, u64)) -> Markup {
+pub(super) fn entry(title: Html, change: &v1::Change, (first, last): (u64, u64)) -> Html {
     html! { li {
         (title)
         @if let Some(backup) = change.restored_from {
@@ -160,6 +160,6 @@ pub(super) fn entry(title: Markup, change: &v1::Change, (first, last): (u64, u64
 }
 
 /// The line that replaces a timeline.
-pub(super) fn note(line: Markup) -> Markup {
+pub(super) fn note(line: Html) -> Html {
     html! { div.body { p.muted { (line) } } }
 }

@@ -10,7 +10,7 @@ use berth_ops::review::{Review, Unaccepted};
 use berth_proto::kinds::ConditionKind;
 use berth_proto::v1;
 use http::StatusCode;
-use maud::{Markup, Render, html};
+use maud::{Html, ToHtml, html};
 
 use super::Visit;
 use super::text::{self, link, sentence_case, words};
@@ -39,11 +39,11 @@ impl Tone {
     }
 }
 
-pub(super) fn badge(tone: Tone, label: &str) -> Markup {
+pub(super) fn badge(tone: Tone, label: &str) -> Html {
     html! { span.badge.(tone.class()) { (label) } }
 }
 
-pub(super) fn state_badge(state: v1::AcceptState) -> Markup {
+pub(super) fn state_badge(state: v1::AcceptState) -> Html {
     let tone = match state {
         v1::AcceptState::Active => Tone::Good,
         v1::AcceptState::Offline => Tone::Bad,
@@ -52,7 +52,7 @@ pub(super) fn state_badge(state: v1::AcceptState) -> Markup {
     badge(tone, &words(names::accept_state(state.into())))
 }
 
-pub(super) fn phase_badge(migration: &v1::Migration) -> Markup {
+pub(super) fn phase_badge(migration: &v1::Migration) -> Html {
     use v1::MigrationPhase::*;
     let (phase, progress) = (migration.phase(), Progress::of(migration));
     let tone = match phase {
@@ -70,10 +70,10 @@ pub(super) fn phase_badge(migration: &v1::Migration) -> Markup {
 /// The top of a page. `parent` is the label and link of the page above it.
 pub(super) fn heading(
     parent: Option<(&str, &str)>,
-    title: impl Render,
-    details: Markup,
-    actions: Markup,
-) -> Markup {
+    title: impl ToHtml,
+    details: Html,
+    actions: Html,
+) -> Html {
     html! {
         div.heading {
             div {
@@ -86,31 +86,31 @@ pub(super) fn heading(
     }
 }
 
-pub(super) fn card(title: &str, content: Markup) -> Markup {
+pub(super) fn card(title: &str, content: Html) -> Html {
     html! { section.card { h2 { (title) } (content) } }
 }
 
-pub(super) fn stat(label: &str, value: impl Render, note: impl Render) -> Markup {
+pub(super) fn stat(label: &str, value: impl ToHtml, note: impl ToHtml) -> Html {
     html! { div.stat { dt { (label) } dd.value { (value) } dd.note { (note) } } }
 }
 
-pub(super) fn fact(label: &str, value: impl Render) -> Markup {
+pub(super) fn fact(label: &str, value: impl ToHtml) -> Html {
     html! { div { dt { (label) } dd { (value) } } }
 }
 
 pub(super) struct Row {
     pub(super) class: Option<&'static str>,
     /// The first cell names the row. Cells beyond the table's columns are omitted.
-    pub(super) cells: Vec<Markup>,
+    pub(super) cells: Vec<Html>,
 }
 
-pub(super) fn row(cells: &[&dyn Render]) -> Row {
-    Row { class: None, cells: cells.iter().map(|cell| cell.render()).collect() }
+pub(super) fn row(cells: &[&dyn ToHtml]) -> Row {
+    Row { class: None, cells: cells.iter().map(|cell| cell.to_html()).collect() }
 }
 
 /// A column name that starts with `#` is for numbers, which are aligned to the right. A narrow screen shows each row as
 /// a block, so each cell carries its column's name.
-pub(super) fn table(name: &str, columns: &[&str], rows: Vec<Row>) -> Markup {
+pub(super) fn table(name: &str, columns: &[&str], rows: Vec<Row>) -> Html {
     let columns = Vec::from_iter(
         columns.iter().map(|name| (name.trim_start_matches('#'), name.starts_with('#').then_some("n"))),
     );
@@ -130,7 +130,7 @@ pub(super) fn table(name: &str, columns: &[&str], rows: Vec<Row>) -> Markup {
 }
 
 /// A bar with a solid part and a lighter part after it. The figures must also appear as text.
-pub(super) fn bar(tone: Tone, solid: u64, light: u64, whole: u64) -> Markup {
+pub(super) fn bar(tone: Tone, solid: u64, light: u64, whole: u64) -> Html {
     let width = |part: u64| format!("{}%", text::percent(part, whole).clamp((part > 0).into(), 100));
     html! {
         svg.bar.(tone.class()) aria-hidden="true" {
@@ -140,15 +140,15 @@ pub(super) fn bar(tone: Tone, solid: u64, light: u64, whole: u64) -> Markup {
     }
 }
 
-pub(super) fn empty(title: &str, explanation: Markup) -> Markup {
+pub(super) fn empty(title: &str, explanation: Html) -> Html {
     html! { div.empty { p.title { (title) } (explanation) } }
 }
 
-pub(super) fn notice(tone: Tone, title: &str, content: Markup) -> Markup {
+pub(super) fn notice(tone: Tone, title: &str, content: Html) -> Html {
     html! { div.notice.(tone.class()) { strong { (title) } (content) } }
 }
 
-pub(super) fn problem(title: &str, problem: &Problem) -> Markup {
+pub(super) fn problem(title: &str, problem: &Problem) -> Html {
     html! { div role="alert" { (notice(Tone::Bad, title, html! { p { (explanation(&problem.detail)) } })) } }
 }
 
@@ -158,7 +158,7 @@ fn is_red(condition: &v1::Condition) -> bool {
 }
 
 /// Shows the critical conditions, then the others. Each group lists at most `limit`.
-pub(super) fn conditions(conditions: &[v1::Condition], limit: usize) -> Markup {
+pub(super) fn conditions(conditions: &[v1::Condition], limit: usize) -> Html {
     html! { @for (is_critical, tone, title) in [(true, Tone::Bad, "Critical"), (false, Tone::Warning, "Warning")] {
         @let group = Vec::from_iter(conditions.iter().filter(|condition| is_red(condition) == is_critical));
         @if !group.is_empty() {
@@ -171,7 +171,7 @@ pub(super) fn conditions(conditions: &[v1::Condition], limit: usize) -> Markup {
 }
 
 /// Links to the hub of a condition. A condition about a migration has the link in its fix.
-fn subject_link(condition: &v1::Condition) -> Markup {
+fn subject_link(condition: &v1::Condition) -> Html {
     use ConditionKind::{
         DevicesDisabled, EvacuatedHubDown, HubCredentialRefused, HubDown, HubEmptied, HubReturned,
         MigrationHubDown, PlaceFull,
@@ -199,12 +199,12 @@ fn subject_link(condition: &v1::Condition) -> Markup {
 }
 
 /// Shows related messages in one notice.
-pub(super) fn messages(tone: Tone, title: &str, messages: &[String]) -> Markup {
+pub(super) fn messages(tone: Tone, title: &str, messages: &[String]) -> Html {
     html! { @if !messages.is_empty() { (advice(tone, title, messages, &[])) } }
 }
 
 /// Like [`messages`], with further choices folded away.
-pub(super) fn advice(tone: Tone, title: &str, messages: &[String], choices: &[String]) -> Markup {
+pub(super) fn advice(tone: Tone, title: &str, messages: &[String], choices: &[String]) -> Html {
     let items = |texts: &[String]| html! { @for text in texts { li { (explanation(text)) } } };
     notice(
         tone,
@@ -217,13 +217,13 @@ pub(super) fn advice(tone: Tone, title: &str, messages: &[String], choices: &[St
 }
 
 /// Renders the cause of a message as one sentence, and the rest below it.
-pub(super) fn explanation(text: &str) -> Markup {
+pub(super) fn explanation(text: &str) -> Html {
     let (cause, rest) = split_cause(text);
     html! { (message(cause)) @if !rest.is_empty() { " " span.rest { (message(rest)) } } }
 }
 
 /// Renders a message as a sentence, with its `quoted` parts as code.
-pub(super) fn message(message: &str) -> Markup {
+pub(super) fn message(message: &str) -> Html {
     // A name at the start keeps its case.
     let is_word = message
         .split([' ', ':'])
@@ -239,7 +239,7 @@ pub(super) fn message(message: &str) -> Markup {
 }
 
 /// Renders a command, or a link to the page that does the same.
-fn command(text: &str, starts_sentence: bool) -> Markup {
+fn command(text: &str, starts_sentence: bool) -> Html {
     let (href, label) = match Vec::from_iter(text.split(' '))[..] {
         ["berth", "migrate", "status", id] => {
             (link("migration", &[("id", id)]), format!("the page of migration {id}"))
@@ -254,7 +254,7 @@ fn command(text: &str, starts_sentence: bool) -> Markup {
 }
 
 /// Renders code that does not wrap inside a flag.
-pub(super) fn code(text: &str) -> Markup {
+pub(super) fn code(text: &str) -> Html {
     html! { code { @for (index, word) in text.split(' ').enumerate() {
         @if index > 0 { " " }
         @if word.starts_with('-') { span.flag { (word) } } @else { (word) }
@@ -262,7 +262,7 @@ pub(super) fn code(text: &str) -> Markup {
 }
 
 /// Shows the commands of some findings, each on its own line.
-pub(super) fn commands(findings: &[Risk]) -> Markup {
+pub(super) fn commands(findings: &[Risk]) -> Html {
     let undo = Vec::from_iter(findings.iter().flat_map(|risk| &risk.undo_commands));
     let required = Vec::from_iter(findings.iter().flat_map(|risk| &risk.commands));
     html! {
@@ -272,7 +272,7 @@ pub(super) fn commands(findings: &[Risk]) -> Markup {
     }
 }
 
-pub(super) fn review(title: &str, review: &Review) -> Markup {
+pub(super) fn review(title: &str, review: &Review) -> Html {
     html! { (messages(Tone::Warning, title, &review.warnings)) (commands(&review.risks)) }
 }
 
@@ -284,7 +284,7 @@ pub(super) fn refusal(refusal: &Unaccepted) -> Problem {
 }
 
 /// Warns that a page has only this node's data.
-pub(super) fn staleness(visit: &Visit, header: Option<&v1::ResponseHeader>) -> Markup {
+pub(super) fn staleness(visit: &Visit, header: Option<&v1::ResponseHeader>) -> Html {
     let age =
         header.and_then(|header| header.age_bound).map(|age| text::duration(age.seconds.unsigned_abs() + 1));
     html! {
@@ -297,11 +297,11 @@ pub(super) fn staleness(visit: &Visit, header: Option<&v1::ResponseHeader>) -> M
 }
 
 /// A link that looks like a button, and leads to the dry run of an action.
-pub(super) fn action(label: &str, class: &str, query: &[(&str, &str)]) -> Markup {
+pub(super) fn action(label: &str, class: &str, query: &[(&str, &str)]) -> Html {
     html! { a.button.(class) href=(link("action", query)) { (label) "…" } }
 }
 
-pub(super) fn tabs<'a>(name: &str, tabs: impl IntoIterator<Item = (&'a str, String, bool)>) -> Markup {
+pub(super) fn tabs<'a>(name: &str, tabs: impl IntoIterator<Item = (&'a str, String, bool)>) -> Html {
     html! {
         nav.tabs aria-label=(name) {
             @for (label, href, is_current) in tabs { a href=(href) aria-current=[is_current.then_some("true")] { (label) } }
@@ -309,28 +309,28 @@ pub(super) fn tabs<'a>(name: &str, tabs: impl IntoIterator<Item = (&'a str, Stri
     }
 }
 
-pub(super) fn next_page(visit: &Visit, token: &str) -> Markup {
+pub(super) fn next_page(visit: &Visit, token: &str) -> Html {
     html! { @if !token.is_empty() { div.pager { a.button href=(query_with_token(&visit.uri, token)) { "Next page" } } } }
 }
 
-pub(super) fn labels(labels: &std::collections::BTreeMap<String, String>) -> Markup {
+pub(super) fn labels(labels: &std::collections::BTreeMap<String, String>) -> Html {
     html! { @for (key, value) in labels { span.label { (key) "=" (value) } " " } }
 }
 
-pub(super) fn time(time: Option<prost_types::Timestamp>) -> Markup {
+pub(super) fn time(time: Option<prost_types::Timestamp>) -> Html {
     html! { @match time { Some(time) => time datetime=(time) { (text::utc(time)) }, None => (none()) } }
 }
 
-pub(super) fn none() -> Markup {
+pub(super) fn none() -> Html {
     html! { span.muted { "–" } }
 }
 
-pub(super) fn or_none(text: &str) -> Markup {
+pub(super) fn or_none(text: &str) -> Html {
     html! { @if text.is_empty() { (none()) } @else { (text) } }
 }
 
 /// Links to the page of a `device`, `hub` or `stamp`.
-pub(super) fn object(page: &str, name: &str) -> Markup {
+pub(super) fn object(page: &str, name: &str) -> Html {
     html! { @if name.is_empty() { (none()) } @else { a href=(link(page, &[("id", name)])) { (name) } } }
 }
 
@@ -339,7 +339,7 @@ pub(super) fn migration_link(name: &str) -> String {
 }
 
 /// A labelled text input.
-pub(super) fn field(name: &str, label: &str, value: &str, hint: &str) -> Markup {
+pub(super) fn field(name: &str, label: &str, value: &str, hint: &str) -> Html {
     let hint_id = (!hint.is_empty()).then(|| format!("{name}-hint"));
     html! {
         div.field {
@@ -350,7 +350,7 @@ pub(super) fn field(name: &str, label: &str, value: &str, hint: &str) -> Markup 
     }
 }
 
-pub(super) fn checkbox(name: &str, label: &str, is_checked: bool) -> Markup {
+pub(super) fn checkbox(name: &str, label: &str, is_checked: bool) -> Html {
     html! { label.check { input type="checkbox" name=(name) value="true" checked[is_checked]; span { (label) } } }
 }
 
@@ -360,7 +360,7 @@ pub(super) fn place_select(
     selected: &str,
     places: &v1::GetCapacityResponse,
     with_stamps: bool,
-) -> Markup {
+) -> Html {
     let groups = [("Hubs", "hub", &places.hubs[..]), ("Stamps", "stamp", &places.stamps[..])];
     html! {
         div.field {
