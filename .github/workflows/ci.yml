@@ -31,12 +31,12 @@ jobs:
       # The tests create namespaces and mount loop devices.
       options: --privileged --init
     steps:
-      - uses: actions/checkout@v5
+      - uses: actions/checkout@v7
         # The upgrade tests build an earlier commit.
         with: { persist-credentials: false, fetch-depth: 0 }
-      - uses: actions/setup-node@v5
+      - uses: actions/setup-node@v7
         with: { node-version: 26 }
-      - uses: mamba-org/setup-micromamba@v2
+      - uses: mamba-org/setup-micromamba@v3
         with: { init-shell: none }
       - run: apt-get update && apt-get install -y --no-install-recommends python3-pip python3-venv
       - run: rustup component add clippy rustfmt
@@ -44,7 +44,7 @@ jobs:
       - uses: Swatinem/rust-cache@v2
         with: { save-if: "${{ github.ref == 'refs/heads/main' }}" }
       # Keeps the SDKs, linters and servers that the stages install.
-      - uses: actions/cache@v4
+      - uses: actions/cache@v6
         with:
           path: |
             ~/.cache/berth-sdks

@@ -24,7 +24,7 @@ jobs:
     timeout-minutes: 30
     container: rust:1-bookworm
     steps:
-      - uses: actions/checkout@v5
+      - uses: actions/checkout@v7
         with: { persist-credentials: false }
       - run: cargo install --locked --debug cargo-audit
       - run: cargo audit --file Cargo.lock
