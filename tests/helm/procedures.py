@@ -13,8 +13,8 @@ from .control_plane import ControlPlane, kubectl
 from .pods import DOMAIN, HUB, NODES
 from .sandbox import BERTH, fetch
 
-# Version 0.9.0.
-OLD_RELEASE = os.environ.get("BERTH_OLD_RELEASE", "1739ae3")
+# Version 0.10.0.
+OLD_RELEASE = os.environ.get("BERTH_OLD_RELEASE", "e031f06")
 VALUES: Object = {"image": "berth:test", "tls": {"secret": "berth-node-tls"}, "storage": {"size": "1.5Gi"}}
 BACKUPS = "file:///var/backups/berth"
 

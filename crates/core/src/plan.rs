@@ -196,7 +196,6 @@ impl Plan {
                 quotas,
                 &self.limits,
                 self.duration_ms,
-                self.workload.restores_twins,
             ));
         }
         if self.workload.is_evacuation {
@@ -536,7 +535,6 @@ impl Planner {
             per_minute: self.spec.ramp.per_minute,
             is_evacuation: self.spec.is_evacuation(),
             is_source_lost: self.spec.is_source_lost,
-            restores_twins: view.feature_level() >= crate::levels::LEFT_TWINS,
             disconnects: matches!(self.spec.ramp.nudge, Some(Nudge::Disconnect(_))),
             prompt,
             mix: EnrollmentMix::default(),

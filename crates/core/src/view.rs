@@ -17,7 +17,7 @@ pub const REPLIES_MAX: u64 = 262_144;
 pub const FEATURE_LEVEL: u32 = 11;
 
 /// The lowest feature level at which a node serves. Only code that applies the log needs the rules of lower levels.
-pub const LEVEL_FLOOR: u32 = 10;
+pub const LEVEL_FLOOR: u32 = 11;
 
 /// Maximum time by which a request ID may be ahead of the leader's clock. Evicting an ID from the far future
 /// would make all current IDs look expired.

@@ -2,16 +2,14 @@
 
 use std::num::NonZeroU32;
 
-use berth_core::levels;
 use berth_core::risk::RiskKinds;
-use berth_json::migration::{done, number};
+use berth_json::migration::done;
 use berth_json::plan::{ENROLLMENTS_MAX, evacuation_spec};
 use berth_proto::method::Caller;
 use berth_proto::nudge::nudge_from;
-use berth_proto::v1::{self, MigrationPhase as Phase};
+use berth_proto::v1;
 
-use crate::action::{Action, Context, NudgeInput, Outcome};
-use crate::read;
+use crate::action::{NudgeInput, Outcome};
 use crate::review::Planner;
 
 #[derive(Debug, Clone)]
@@ -31,11 +29,6 @@ pub enum StartError<E> {
     Call(E),
     /// The options cannot be used. Nothing has changed.
     Refused(String),
-    /// The migration exists, but the call that sets its nudge has failed.
-    NoNudge {
-        error: E,
-        advice: String,
-    },
 }
 
 impl<E> From<E> for StartError<E> {
@@ -80,10 +73,9 @@ impl NewMove {
         dry_run: bool,
     ) -> Result<Outcome, StartError<C::Error>> {
         self.check_options()?;
-        let (in_spec, later) = Disconnect::split(self.disconnect, caller).await?;
-        let mut outcome = match self.request.clone() {
+        Ok(match self.request.clone() {
             Request::Create(mut request) => {
-                if let Some(disconnect) = in_spec {
+                if let Some(disconnect) = self.disconnect {
                     disconnect.add_to(&mut request.spec.get_or_insert_default().ramp);
                 }
                 let response =
@@ -91,7 +83,7 @@ impl NewMove {
                 Outcome { done: done::CREATED.into(), header: response.header, migration: response.migration }
             }
             Request::Evacuate(mut request) => {
-                request.disconnect_seconds = in_spec.map_or(0, |disconnect| disconnect.0.get());
+                request.disconnect_seconds = self.disconnect.map_or(0, |disconnect| disconnect.0.get());
                 let response =
                     caller.call(v1::EvacuateRequest { validate_only: dry_run, ..*request }).await?;
                 Outcome {
@@ -100,13 +92,7 @@ impl NewMove {
                     migration: response.migration,
                 }
             }
-        };
-        if let Some(disconnect) = later
-            && let Some(migration) = &mut outcome.migration
-        {
-            *migration = disconnect.set(caller, &migration.name).await?;
-        }
-        Ok(outcome)
+        })
     }
 
     /// Refuses options that would fail after the creation.
@@ -129,19 +115,6 @@ impl NewMove {
 pub struct Disconnect(pub NonZeroU32);
 
 impl Disconnect {
-    /// Returns the disconnect either for the spec, or for [`Self::set`] after the creation.
-    ///
-    /// During a rolling upgrade, an older node would ignore it in a spec.
-    pub async fn split<C: Caller>(
-        disconnect: Option<Self>,
-        caller: &C,
-    ) -> Result<(Option<Self>, Option<Self>), C::Error> {
-        if disconnect.is_some() && caller.call(v1::StatusRequest {}).await?.feature_level < levels::CONSENT {
-            return Ok((None, disconnect));
-        }
-        Ok((disconnect, None))
-    }
-
     pub fn add_to(self, ramp: &mut Option<v1::MigrationRamp>) {
         ramp.get_or_insert_default().disconnect_seconds = self.0.get();
     }
@@ -152,33 +125,7 @@ impl Disconnect {
 
     /// Fails before a migration is created that could not get the nudge.
     pub fn check<E>(self) -> Result<(), StartError<E>> {
-        nudge_from(self.input().into_message())
-            .map(drop)
-            .map_err(|error| StartError::Refused(error.to_string()))
-    }
-
-    /// Returns the updated migration.
-    pub async fn set<C: Caller>(self, caller: &C, name: &str) -> Result<v1::Migration, StartError<C::Error>> {
-        let context = Context { name: name.to_owned(), ..Context::default() };
-        let error = match Action::SetNudge(self.input()).run(caller, context).await {
-            Ok(outcome) => return Ok(outcome.migration.unwrap_or_default()),
-            Err(error) => error,
-        };
-        // An empty migration may have ended already.
-        let ends =
-            [Phase::Completing, Phase::Completed, Phase::Cancelling, Phase::Cancelled, Phase::RolledBack];
-        if let Ok(migration) = read::migration(caller, name).await
-            && ends.contains(&migration.phase())
-        {
-            return Ok(migration);
-        }
-        let no = number(name);
-        let advice =
-            format!("migration {no} has no nudge yet, so run `berth migrate nudge {no} {}`", self.flag());
-        Err(StartError::NoNudge { error, advice })
-    }
-
-    fn input(self) -> NudgeInput {
-        NudgeInput { disconnect_seconds: Some(self.0), ..NudgeInput::default() }
+        let input = NudgeInput { disconnect_seconds: Some(self.0), ..NudgeInput::default() };
+        nudge_from(input.into_message()).map(drop).map_err(|error| StartError::Refused(error.to_string()))
     }
 }

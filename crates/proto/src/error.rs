@@ -256,7 +256,7 @@ pub enum ApiError {
 }
 
 /// Starts the `problem` of a membership refusal if the new node is unreachable. This is part of the protocol:
-/// nodes of 0.9.0 send no other sign of that case, and its commands look for it.
+/// nodes send no other sign of that case, and the commands of every release look for it.
 pub const NEW_NODE_UNREACHABLE: &str = "nobody answers";
 
 /// The space that a node reports as needed after it has lost its files. No disk has that much.

@@ -31,7 +31,7 @@ const OFFLINE_RECALL: Duration = Duration::from_secs(2);
 const PENDING_DELAY_MAX: Duration = Duration::from_secs(5);
 
 /// In the `problem` of a report, only the text after these words can name a file or a credential.
-/// Gateways of 0.9.0 hide that text by these words, so they must not change.
+/// Gateways hide that text by these words. They are upgraded after the nodes, so the words must not change.
 pub const NO_ACCESS: &str = "no access to Azure";
 
 /// Returns true if an operation must not run at a hub that could lose it.

@@ -66,7 +66,6 @@ impl From<StartError<Self>> for Problem {
         match error {
             StartError::Call(problem) => problem,
             StartError::Refused(problem) => Self::invalid("options", problem),
-            StartError::NoNudge { error, advice } => Self { detail: format!("{error}; {advice}"), ..error },
         }
     }
 }

@@ -132,7 +132,7 @@ async fn rolling_upgrade_below_the_floor_ends_after_the_advised_transfer() {
     }
 }
 
-/// Starts three voters of the last release at feature level 9. A stopped learner keeps the level there.
+/// Starts three voters of the last release at its own floor. A stopped learner keeps the level there.
 async fn start_below_floor(dir: &Path) -> Cluster {
     copy_dir(&Path::new(env!("CARGO_MANIFEST_DIR")).join("formats/9/data"), dir);
     std::fs::write(dir.join("MOVED"), "").unwrap();

@@ -126,8 +126,7 @@ pub async fn run(common: &GlobalArgs, args: BalanceArgs, screen: &mut Screen) ->
         } else {
             review.refuse(review.losses())?;
         }
-        let (in_spec, later) = Disconnect::split(disconnect, &client).await?;
-        if let Some(disconnect) = in_spec {
+        if let Some(disconnect) = disconnect {
             disconnect.add_to(&mut ramp);
         }
         let mode = if args.cut_over { v1::MigrationMode::CutOver } else { v1::MigrationMode::Handover };
@@ -140,13 +139,7 @@ pub async fn run(common: &GlobalArgs, args: BalanceArgs, screen: &mut Screen) ->
             automatic: args.automatic,
         };
         let response = client.with_deadline(CREATE_TIMEOUT).create_balance(request).await.map_err(explain)?;
-        let plan = response.plan.unwrap_or_default();
-        for planned in plan.moves.iter().filter(|planned| !planned.migration.is_empty()) {
-            if let Some(disconnect) = later {
-                disconnect.set(&client, &planned.migration).await?;
-            }
-        }
-        (response.header, plan)
+        (response.header, response.plan.unwrap_or_default())
     } else {
         (preview.header, plan)
     };
@@ -264,10 +257,7 @@ fn print_plan(plan: &v1::BalancePlan, verbose: bool, screen: &mut Screen) -> io:
         screen.print_text(&format!("Total: {effects}"))?;
     }
     for note in &plan.notes {
-        // A node of 0.9.0 repeats a risk as a note, and the review has already shown it.
-        if !plan.risks.iter().any(|risk| risk.text == *note) {
-            screen.print_text(&format!("Note: {note}"))?;
-        }
+        screen.print_text(&format!("Note: {note}"))?;
     }
     Ok(())
 }

@@ -39,10 +39,6 @@ impl From<StartError<Error>> for Failure {
         match error {
             StartError::Call(error) => error.into(),
             StartError::Refused(problem) => Self::refused(problem),
-            StartError::NoNudge { error, advice } => {
-                let failure = Self::from(error);
-                Self { message: format!("{}; {advice}", failure.message), ..failure }
-            }
         }
     }
 }

@@ -18,6 +18,8 @@ use super::network::PeerLinks;
 use super::node::RaftNode;
 use super::status::{MemberStatus, NodeStatus};
 
+/// The first release that supports the floor. It also serves at the level before it.
+const FLOOR_RELEASE: &str = "0.10.0";
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// A new cluster is at level 1 until its second entry. A shorter stay below the floor therefore raises no alarm.
 const GRACE_PERIOD: Duration = Duration::from_secs(5);
@@ -91,7 +93,10 @@ impl RaftNode {
         let local = status.members.iter().find(|member| member.id == status.id && member.voter);
         let outdated = self.links().outdated_member.lock().clone();
         let fix = match (outdated, local) {
-            (Some(name), _) => format!("upgrade node {name} too, because it does not support that level"),
+            (Some(name), _) => format!(
+                "node {name} does not support that level; run {FLOOR_RELEASE} on every node, this one too, until the \
+                 cluster has that level, or upgrade node {name} too, which stops all lookups for a moment"
+            ),
             _ if status.is_leader => "wait while this node raises the level".to_owned(),
             (None, Some(local)) => format!(
                 "run `berth cluster transfer {}`, which raises the level at once, or remove each silent member and \

@@ -218,18 +218,11 @@ pub(super) fn source_lost_advice(
     quotas: &QuotaConfig,
     limits: &[PlannedLimit],
     duration_ms: u64,
-    restores_twins: bool,
 ) -> Vec<Risk> {
-    let remedy = if restores_twins {
-        "Berth restores the tags and desired properties, unless it lacks hub credentials or you accept TWIN_NOT_CARRIED"
-    } else {
-        "save the twins before the devices return, because Berth restores none below feature level 11"
-    };
-    let text = format!(
-        "each device gets its enrollment's initial twin, or keeps a twin that the target already has; its old identity, twin \
-         and queued messages stay on the lost hub; when that hub answers, {remedy}; the alternative is Azure's own hub \
-         failover (`az iot hub manual-failover`), which takes 10 minutes to 2 hours and keeps the host names, identities and twins"
-    );
+    let text = "each device gets its enrollment's initial twin, or keeps a twin that the target already has; its old identity, twin \
+         and queued messages stay on the lost hub; when that hub answers, Berth restores the tags and desired properties, unless it \
+         lacks hub credentials or you accept TWIN_NOT_CARRIED; the alternative is Azure's own hub failover \
+         (`az iot hub manual-failover`), which takes 10 minutes to 2 hours and keeps the host names, identities and twins";
     let mut risks = vec![Risk::new(RiskKind::SourceLost, text)];
     let at_quota = limits.iter().filter_map(|limit| match (limit.kind, &limit.owner) {
         (LimitKind::ScopeRegistrations, LimitOwner::Scope(name)) => {

@@ -48,8 +48,6 @@ pub(crate) struct Workload {
     pub(crate) per_minute: Option<u32>,
     pub(crate) is_evacuation: bool,
     pub(crate) is_source_lost: bool,
-    /// False until an upgraded cluster has adopted [`crate::levels::LEFT_TWINS`].
-    pub(crate) restores_twins: bool,
     pub(crate) disconnects: bool,
     pub(crate) prompt: Prompt,
     pub(crate) mix: EnrollmentMix,

@@ -2,7 +2,7 @@
 
 use berth_core::doubt::{Mark, Sighting, admits_no_device};
 use berth_core::reconcile::{DriftClass, Evidence, HubFact, ObservedRegistration, Verdict};
-use berth_core::{Command, DeviceId, Epoch, HubName, HubNo, Mapping, SetMark, Timestamp, levels};
+use berth_core::{Command, DeviceId, Epoch, HubName, HubNo, Mapping, SetMark, Timestamp};
 
 use super::Verifier;
 use super::hub_search::HUB_WAIT_MAX;
@@ -103,7 +103,7 @@ impl Verifier {
             } else {
                 may_take_writes && sighting.hub != mapping.hub
             };
-            if needs_mark && snapshot.has_level(levels::MARKS) && !is_offline(sighting.hub) {
+            if needs_mark && !is_offline(sighting.hub) {
                 let mark = Mark::for_sighting(&mapping, sighting, fact_at(sighting.hub).await, now);
                 seen = seen.into_iter().chain(mark).max_by_key(|mark| mark.since);
             }

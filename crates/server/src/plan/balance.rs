@@ -56,8 +56,7 @@ impl Api {
             switch.duration_ms = planned.duration_ms;
         }
         let mut assessment = self.assess(inspection, switch, Vec::new());
-        let consent =
-            Consent { unaccepted: self.unaccepted_if_created(accepted), is_cut_over: switch.is_first };
+        let consent = Consent { unaccepted: RiskKinds::ALL - accepted, is_cut_over: switch.is_first };
         consent.apply(&mut assessment.findings, &assessment.survey);
         plan.target_checks = assessment.target_checks;
         (plan.risks, _) = split_risks(assessment.findings);

@@ -1,10 +1,7 @@
 //! Marks the findings of a plan that need consent, and withholds the commands that would escape it.
 
-use berth_core::levels;
 use berth_core::risk::{RiskKind, RiskKinds};
 use berth_proto::{internal as peer, v1};
-
-use crate::rpc::Api;
 
 /// The consent that a planned move needs.
 #[derive(Clone, Copy)]
@@ -13,17 +10,6 @@ pub(crate) struct Consent {
     pub(crate) unaccepted: RiskKinds,
     /// The move switches waves, which an outage stops. A rollback does not.
     pub(crate) is_cut_over: bool,
-}
-
-impl Api {
-    /// Returns the risks that a new migration would wait for. Below their feature level, it cannot store any.
-    pub(crate) fn unaccepted_if_created(&self, accepted: RiskKinds) -> RiskKinds {
-        if self.directory.newest().has_level(levels::CONSENT) {
-            RiskKinds::ALL - accepted
-        } else {
-            RiskKinds::NONE
-        }
-    }
 }
 
 impl Consent {

@@ -41,7 +41,7 @@ impl Api {
         let unaccepted = match migration.and_then(|no| snapshot.migrations().get(no)) {
             Some(migration) => migration.unaccepted().unwrap_or_default() - spec.accepted,
             None if spec.is_evacuation() => RiskKinds::NONE,
-            None => self.unaccepted_if_created(spec.accepted),
+            None => RiskKinds::ALL - spec.accepted,
         };
         // The snapshot must not stay pinned while Azure responds.
         drop(snapshot);

@@ -399,7 +399,7 @@ fn remove_rejected(
 pub(super) fn chunk_request_id(import: &RequestId, chunk_no: u64) -> RequestId {
     let mut seed = import.as_bytes().to_vec();
     seed.extend_from_slice(&chunk_no.to_be_bytes());
-    // Nodes of 0.9.0 hash this zero too. With another ID, a chunk that is retried during an upgrade could apply twice.
+    // Earlier releases hash this zero too. With another ID, a chunk that is retried during an upgrade could apply twice.
     seed.extend_from_slice(&0_u32.to_be_bytes());
     let mut bytes = xxh3_128(&seed).to_be_bytes();
     for (to, from) in bytes.iter_mut().zip(import.as_bytes()).take(6) {

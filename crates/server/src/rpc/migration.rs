@@ -333,7 +333,7 @@ impl Api {
         write: &WriteContext,
         spec: MigrationSpec,
     ) -> Result<(v1::ResponseHeader, Option<v1::Migration>), ApiError> {
-        self.write_migration(write, self.creation(spec)?).await
+        self.write_migration(write, Command::CreateMigration(Box::new(spec))).await
     }
 
     async fn write_migration(

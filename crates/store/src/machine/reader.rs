@@ -235,11 +235,6 @@ impl Snapshot {
         Some(self.migrations().counting_as_unreachable(self.topology(), mapping, outcome)?.head.no)
     }
 
-    /// Returns false until every node can apply the rules of `level`.
-    pub fn has_level(&self, level: u32) -> bool {
-        self.cluster().is_some_and(|cluster| cluster.feature_level >= level)
-    }
-
     fn outcome_of(&self, migration: MigrationNo, device: &str) -> Option<MemberOutcome> {
         view::member_outcome(&*self.root, migration, device.as_bytes()).ok()?
     }

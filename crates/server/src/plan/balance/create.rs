@@ -98,7 +98,7 @@ impl Api {
                     .into_iter();
             }
             let reason = if write.reason().is_empty() { planned.reason.as_str() } else { write.reason() };
-            let command = self.creation(migration_spec(request, planned)?)?;
+            let command = Command::CreateMigration(Box::new(migration_spec(request, planned)?));
             let no = match self
                 .directory
                 .propose(Proposal { reason: reason.to_owned(), ..write.proposal(command) })

@@ -33,11 +33,7 @@ impl Api {
             }
             let mapping = peer::Verify { device_id: device.to_owned(), epoch: found.epoch, is_message };
             let call = Some(peer::forward_request::Call::AdmitWrite(mapping));
-            match self.reconciler.forward(peer::ForwardRequest { call }).await {
-                // During a rolling upgrade, the leader may not know this call. It would let its own callers write too.
-                Err(ApiError::Invalid(_)) if !self.directory.newest().has_level(levels::MARKS) => Ok(()),
-                result => result.map(drop),
-            }
+            self.reconciler.forward(peer::ForwardRequest { call }).await.map(drop)
         })
         .await
     }

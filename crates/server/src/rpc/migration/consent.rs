@@ -1,8 +1,8 @@
-//! Adds an operator's consent to the creation and the steps of a migration.
+//! Adds an operator's consent to the steps of a migration.
 
-use berth_core::migration::{MigrationSpec, Nudge, Phase};
+use berth_core::migration::Phase;
 use berth_core::risk::{Risk, RiskKinds};
-use berth_core::{Command, MigrationAction, MigrationNo, levels};
+use berth_core::{MigrationAction, MigrationNo};
 use berth_proto::error::ApiError;
 use berth_proto::v1::ErrorReason;
 use berth_reconcile::overloaded_error;
@@ -13,23 +13,6 @@ use crate::rpc::Api;
 use crate::rpc::common::WriteContext;
 
 impl Api {
-    /// Returns the command that creates a migration. An older node would store another spec, so it omits what that lacks.
-    pub(crate) fn creation(&self, mut spec: MigrationSpec) -> Result<Command, ApiError> {
-        if !self.directory.newest().has_level(levels::CONSENT) {
-            if let Some(Nudge::Disconnect(_)) = spec.ramp.nudge {
-                let message = "a migration that is created with a disconnect needs feature level 11; create it without a \
-                               nudge, and then call SetNudge";
-                return Err(ApiError::with_reason(
-                    Code::FailedPrecondition,
-                    ErrorReason::FeatureLevelTooLow,
-                    message,
-                ));
-            }
-            spec.accepted = RiskKinds::NONE;
-        }
-        Ok(Command::CreateMigration(Box::new(spec)))
-    }
-
     /// Returns the step that also accepts the kinds in `accept`. Fails if it would switch a wave during an outage.
     pub(super) async fn with_consent(
         &self,
