@@ -2,10 +2,10 @@
 
 use serde::Deserialize;
 
-use crate::credential::ARM_SCOPE;
+use crate::credential::{ARM_SCOPE, DPS_SCOPE};
 use crate::traffic_manager::ARM_HOST;
 
-/// An Azure cloud. IoT Hub and DPS use the same token scopes in every cloud.
+/// An Azure cloud. IoT Hub has the same token scope in each.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Cloud {
@@ -33,6 +33,13 @@ impl Cloud {
             Self::Public => ARM_SCOPE,
             Self::Government => "https://management.usgovcloudapi.net/.default",
             Self::China => "https://management.chinacloudapi.cn/.default",
+        }
+    }
+
+    pub(crate) fn dps_scope(self) -> &'static str {
+        match self {
+            Self::Public | Self::China => DPS_SCOPE,
+            Self::Government => "https://azure-devices-provisioning.us/.default",
         }
     }
 

@@ -40,7 +40,7 @@ const FETCH_TIMEOUT: Duration = Duration::from_secs(120);
 /// Policy name in a device's signature (DPS, "symmetric key attestation").
 const DEVICE_POLICY: &str = "registration";
 
-/// Scope of a bearer token for the DPS service API.
+/// Scope of a bearer token for the DPS service API, except in Azure Government.
 pub const DPS_SCOPE: &str = "https://azure-devices-provisioning.net/.default";
 /// Scope of a bearer token for the IoT Hub service API.
 pub const HUB_SCOPE: &str = "https://iothubs.azure.net/.default";

@@ -6,7 +6,7 @@ mod policy;
 mod sas;
 
 pub use bearer::EntraConfig;
-pub(crate) use bearer::{Bearers, DPS_AUDIENCE, HUB_AUDIENCE};
+pub(crate) use bearer::{Bearers, HUB_AUDIENCE, dps_audience};
 pub(crate) use keys::{DeviceKey, decode_key, derive_key, generate_key};
 pub(crate) use policy::{AccessPolicy, Policies};
 pub use policy::{AccessRight, Secret};

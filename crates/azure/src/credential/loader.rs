@@ -6,7 +6,7 @@ use parking_lot::Mutex;
 
 use super::identity::IdentitySource;
 use super::renewal::Renewal;
-use super::{Credential, CredentialRef, DPS_SCOPE, EntraIdentity, HUB_SCOPE, StoredToken, TokenSource};
+use super::{Credential, CredentialRef, EntraIdentity, HUB_SCOPE, StoredToken, TokenSource};
 use crate::clock::ClientClock;
 use crate::cloud::Cloud;
 use crate::id::HostName;
@@ -70,7 +70,7 @@ impl CredentialLoader {
             );
             return Err(LoadError::OtherHost(CredentialError::new(host, problem)));
         }
-        self.load(reference, DPS_SCOPE, host).await
+        self.load(reference, self.cloud.dps_scope(), host).await
     }
 
     /// Loads the credential for a hub. `host` must come from the node's settings.

@@ -11,10 +11,16 @@ use crate::config::{BearerConfig, Config};
 
 /// Token audience of IoT Hub.
 pub(crate) const HUB_AUDIENCE: &str = "https://iothubs.azure.net";
-/// Token audience of the DPS service API.
-pub(crate) const DPS_AUDIENCE: &str = "https://azure-devices-provisioning.net";
 /// Maximum number of issued tokens. The oldest is revoked first.
 const ISSUED_MAX: usize = 1_024;
+
+/// Returns the token audience of the DPS service API at `host`. Only Azure Government has its own.
+pub(crate) fn dps_audience(host: &str) -> &'static str {
+    match host.ends_with(".azure-devices-provisioning.us") {
+        true => "https://azure-devices-provisioning.us",
+        false => "https://azure-devices-provisioning.net",
+    }
+}
 
 /// Settings of the managed identity and workload identity token endpoints.
 #[derive(Debug, Clone, Deserialize)]

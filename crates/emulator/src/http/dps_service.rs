@@ -179,7 +179,7 @@ fn execute(
         let requirement = AccessRequirement {
             policies: &world.dps[dps_index].policies,
             bearers: &service.bearers,
-            audience: crate::auth::DPS_AUDIENCE,
+            audience: crate::auth::dps_audience(&world.dps[dps_index].host),
             right: operation.right(),
             is_read: operation.is_read(),
             host: &world.dps[dps_index].host,

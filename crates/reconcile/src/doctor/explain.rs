@@ -197,6 +197,9 @@ impl Access<'_> {
         let command = match (self.service, self.uses_key()) {
             (ServiceKind::Dps { .. }, true) => az::show_key("dps", self.host),
             (ServiceKind::Hub, true) => az::show_key("hub", self.host),
+            (ServiceKind::Dps { .. }, false) if self.host.ends_with(".us") => {
+                az::show_token("azure-devices-provisioning.us")
+            }
             (ServiceKind::Dps { .. }, false) => az::show_token("azure-devices-provisioning.net"),
             (ServiceKind::Hub, false) => az::show_token("iothubs.azure.net"),
             (ServiceKind::ResourceManager, _) => az::show_token(self.host),
