@@ -50,6 +50,7 @@ pub struct HubProperties {
     pub cloud_to_device: Value,
     pub enable_file_upload_notifications: bool,
     pub messaging_endpoints: Value,
+    pub device_registry: Value,
 }
 
 #[derive(Debug, Clone, Default, Deserialize)]
@@ -134,6 +135,13 @@ impl HubProperties {
     /// Returns false if the state rules out devices. A hub is `Transitioning` while its settings change.
     pub fn is_active(&self) -> bool {
         ["", "Active", "Transitioning"].iter().any(|state| self.state.eq_ignore_ascii_case(state))
+    }
+
+    /// Returns the resource ID of the Device Registry namespace that has linked the hub. Earlier APIs show no state.
+    pub fn namespace(&self) -> Option<&str> {
+        let state = self.device_registry["linkingProperties"]["state"].as_str();
+        let is_linked = state.is_none_or(|state| state.eq_ignore_ascii_case("Success"));
+        self.device_registry["namespaceResourceId"].as_str().filter(|id| is_linked && !id.is_empty())
     }
 
     pub fn upload_storage(&self) -> Option<&Endpoint> {

@@ -218,10 +218,13 @@ impl HubFacts {
             ("file upload storage", hub.upload_storage().is_some()),
             ("file upload notifications", hub.enable_file_upload_notifications),
         ];
-        all.iter()
-            .filter(|(_, is_set)| *is_set)
-            .map(|&(name, _)| (name.to_owned(), name.to_owned()))
-            .collect()
+        // A namespace gives its issuing CA only to its own hubs. Elsewhere, a device with a managed certificate cannot connect.
+        let namespace = hub.namespace().map(|id| {
+            let name = id.rsplit('/').next().unwrap_or(id);
+            (id.to_ascii_lowercase(), format!("a link to the Device Registry namespace `{name}`"))
+        });
+        let set = all.iter().filter(|(_, is_set)| *is_set);
+        set.map(|&(name, _)| (name.to_owned(), name.to_owned())).chain(namespace).collect()
     }
 }
 

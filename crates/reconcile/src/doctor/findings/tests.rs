@@ -211,3 +211,21 @@ fn upload_notifications_are_a_feature() {
     let source = json!({ "enableFileUploadNotifications": true });
     assert_finding(&source, &json!({}), CheckStatus::Warning, "FEATURE_MISSING", "notifications");
 }
+
+fn in_namespace(id: &str, state: &str) -> Value {
+    let id = format!("/subscriptions/0/resourceGroups/g/providers/Microsoft.DeviceRegistry/namespaces/{id}");
+    json!({ "deviceRegistry": { "namespaceResourceId": id, "linkingProperties": { "state": state } } })
+}
+
+#[test]
+fn registry_namespace_is_a_feature() {
+    for target in [json!({}), in_namespace("plant", "Failed"), in_namespace("other", "Success")] {
+        let source = in_namespace("plant", "Success");
+        assert_finding(&source, &target, CheckStatus::Warning, "FEATURE_MISSING", "namespace `plant`");
+    }
+}
+
+#[test]
+fn namespace_can_have_another_letter_case() {
+    assert_eq!(findings(&in_namespace("Plant", "Success"), &in_namespace("plant", "success")), []);
+}
