@@ -320,3 +320,64 @@ async fn forget_is_refused_while_a_straggler_is_back_but_redirected() {
     assert!(code == 1 && output.contains("--accept TWIN_NOT_CARRIED"), "{output}");
     bed.stop().await;
 }
+
+/// Starts with a device whose enrollment has these initial desired properties. Its twin has got `old` at the first hub,
+/// and the device has then arrived at the second.
+async fn with_initial_twin(initial: Value, old: Value) -> AzureBed {
+    let bed = AzureBed::with_individuals(1).await;
+    let mut enrollment = bed.dps.enrollment(&FIRST.parse().unwrap()).await.unwrap();
+    enrollment.attestation = bed.dps.attestation(&FIRST.parse().unwrap()).await.unwrap();
+    enrollment.initial_twin =
+        serde_json::from_value(json!({ "properties": { "desired": initial } })).unwrap();
+    bed.dps.put_enrollment(&enrollment, &IfMatch::Any).await.unwrap();
+    bed.write_twin(FIRST, A, old).await;
+    bed.lose_first_hub("").await;
+    bed.arrive(&units(1)).await;
+    bed
+}
+
+#[tokio::test]
+async fn app_that_saves_a_whole_twin_has_not_chosen_the_initial_values() {
+    let bed =
+        with_initial_twin(json!({ "interval": 300, "limit": 90 }), json!({ "interval": 10, "limit": 60 }))
+            .await;
+    let [_, mut saved] = bed.twin_values(FIRST, B).await;
+    saved["led"] = json!("on");
+    bed.write_twin(FIRST, B, saved).await;
+    bed.set_outage(A, false).await;
+    bed.await_twin(FIRST, "RESTORED").await;
+    assert_eq!(bed.twin_values(FIRST, B).await[1], json!({ "interval": 10, "limit": 60, "led": "on" }));
+    bed.stop().await;
+}
+
+#[tokio::test]
+async fn rewrite_of_the_only_initial_value_is_a_conflict() {
+    let bed = with_initial_twin(json!({ "interval": 300 }), json!({ "interval": 10 })).await;
+    bed.write_twin(FIRST, B, json!({ "interval": 300 })).await;
+    bed.set_outage(A, false).await;
+    bed.within(10, async || bed.twin_of_member(FIRST).await != "WAITS").await;
+    assert_eq!(bed.twin_of_member(FIRST).await, "STAYS_BEHIND");
+    bed.stop().await;
+}
+
+#[tokio::test]
+async fn twins_wait_for_a_hub_without_daily_messages() {
+    let bed = during_outage().await;
+    let use_messages = async |used: u32| {
+        let metrics = json!([{ "name": "TotalMessages", "currentValue": used, "maxValue": 100 }]);
+        let command = json!({ "command": "resource", "host": B, "resource": { "quotaMetrics": metrics } });
+        bed.run(serde_json::from_value(command).unwrap()).await;
+    };
+    use_messages(100).await;
+    bed.reopen_first_hub().await;
+    bed.pass_minutes(2, 10).await;
+    assert_eq!(bed.twin_of_member(FIRST).await, "WAITS");
+    let mut advice = bed.berth("migrate rollback 1").await;
+    bed.pass_minutes(3, 10).await;
+    advice += &bed.berth("migrate status 1").await;
+    assert!(advice.contains("add units") && !advice.contains("TWIN_OVERWRITTEN"), "{advice}");
+
+    use_messages(0).await;
+    assert_home_with(&bed, FIRST, old_values()).await;
+    bed.stop().await;
+}

@@ -2,6 +2,9 @@
 //!
 //! What was written since the evacuation wins. A value is *untouched* if it is the initial twin's, or was stamped before
 //! the evacuation, as on a standby. It then becomes as it was in the old twin.
+//!
+//! The portal, `az` and the SDKs save a whole twin, and a hub stamps each value as written. Such a save chooses no value
+//! that it leaves at the initial twin's, or a device would keep its factory settings.
 
 use berth_core::Timestamp;
 use berth_reconcile::{TwinValues, timestamp};
@@ -43,6 +46,19 @@ struct Key<'a> {
     initial: Option<&'a Value>,
     /// The current section has had no write since its creation. Tags have no version to show that.
     is_pristine: bool,
+    old_save: Save,
+    current_save: Save,
+}
+
+/// Whether an app has saved a whole section. Tags have no version to show that.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Save {
+    /// An initial value has had no write.
+    Partial,
+    /// Each of several initial values was written.
+    Whole,
+    /// No value shows whether a write was deliberate, because the initial twin has only one, or is unknown.
+    Unclear,
 }
 
 impl Merge<'_> {
@@ -52,12 +68,10 @@ impl Merge<'_> {
             let [old, current] = [self.old, self.current].map(|twin| Value::Object(values(twin).clone()));
             let initial = self.initial.map(|twin| Value::Object(values(twin).clone()));
             let is_pristine = current.get("$version").and_then(Value::as_u64) == Some(1);
-            let key = Key {
-                old: Node::root(&old),
-                current: Node::root(&current),
-                initial: initial.as_ref(),
-                is_pristine,
-            };
+            let (old, current, initial) = (Node::root(&old), Node::root(&current), initial.as_ref());
+            let old_save = old.save(initial, Timestamp::default());
+            let current_save = current.save(initial, self.since);
+            let key = Key { old, current, initial, is_pristine, old_save, current_save };
             self.object(key, &mut has_conflict)
         };
         let patch = TwinValues { tags: section(|twin| &twin.tags), desired: section(|twin| &twin.desired) };
@@ -78,7 +92,11 @@ impl Merge<'_> {
             return None;
         }
         // A partial twin says nothing about a key that it lacks, or that still has its initial value.
-        if self.is_partial && (old.is_none() || (old == key.initial && !key.old.is_rewritten())) {
+        if self.is_partial && (old.is_none() || key.old.keeps(key.initial, key.old_save)) {
+            return None;
+        }
+        if self.is_partial && old == key.initial && key.old_save == Save::Unclear {
+            *has_conflict = true;
             return None;
         }
         let Some(current) = current else {
@@ -97,7 +115,10 @@ impl Merge<'_> {
         if key.current.stamp().is_some() && key.old.stamp() > key.current.stamp() {
             return old.cloned();
         }
-        let may_be_initial = self.initial.is_none() && !key.current.is_rewritten();
+        let may_be_initial = match self.initial {
+            None => !key.current.is_rewritten() || key.current_save == Save::Unclear,
+            Some(_) => key.initial == Some(current) && key.current_save == Save::Unclear,
+        };
         *has_conflict |= old.is_some() && (may_be_initial || self.is_partial);
         None
     }
@@ -110,7 +131,7 @@ impl Merge<'_> {
         if key.current.names().next().is_some() {
             return key.current.names().all(|name| self.is_untouched(key.child(name)));
         }
-        key.current.value == key.initial && !key.current.is_rewritten()
+        key.current.keeps(key.initial, key.current_save)
     }
 }
 
@@ -141,6 +162,31 @@ impl<'a> Node<'a> {
 
     fn stamp(self) -> Option<Timestamp> {
         timestamp(self.metadata?.get("$lastUpdated")?.as_str()?.parse().ok())
+    }
+
+    /// Returns the nodes of this twin at the paths of the values in `shape`.
+    fn leaves(self, shape: Node<'_>) -> Vec<Self> {
+        if !shape.value.is_some_and(Value::is_object) {
+            return vec![self];
+        }
+        shape.names().flat_map(|name| self.child(name).leaves(shape.child(name))).collect()
+    }
+
+    /// Judges a section by its writes from `since` on. A standby's copy has earlier ones.
+    fn save(self, initial: Option<&Value>, since: Timestamp) -> Save {
+        let leaves = self.leaves(initial.map_or(self, Node::root));
+        let is_written =
+            |leaf: &Self| leaf.value.is_none() || (leaf.is_rewritten() && leaf.stamp() >= Some(since));
+        match leaves.len() {
+            _ if !leaves.iter().all(is_written) => Save::Partial,
+            2.. if initial.is_some() => Save::Whole,
+            _ => Save::Unclear,
+        }
+    }
+
+    /// Returns true if the value is the initial one, and nobody has chosen it.
+    fn keeps(self, initial: Option<&Value>, save: Save) -> bool {
+        self.value == initial && (!self.is_rewritten() || save == Save::Whole)
     }
 
     /// A twin is created at version 1, so a later version shows a write, even of the same value.

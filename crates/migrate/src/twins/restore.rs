@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use berth_azure::hub::Identity;
-use berth_core::hop::OldTwin;
+use berth_core::hop::{Health, OldTwin};
 use berth_core::member_check::{EnrollmentPolicy, Hindrance, TWIN_WAITS};
 use berth_core::migration::{RESTORE_WITHIN_MS, TwinFate};
 use berth_core::reconcile::{
@@ -13,9 +13,9 @@ use berth_core::reconcile::{
 };
 use berth_core::{Command, DeviceId, Hub, HubNo, MarkTwins, MigrationAction, MigrationNo, MigrationStep};
 use berth_reconcile::{
-    DeviceQuery, EnrollmentRecord, EpochCache, FailureCause, GroupRow, Leader, LeftTwin, Priority,
-    QueryError, QueryResult, RegistrationRecord, TwinValues, TwinWrite, has_dps, left_twin, observe_identity,
-    timestamp, twin_identity,
+    DeviceQuery, EnrollmentRecord, EpochCache, FailureCause, GroupRow, HubRefusal, Leader, LeftTwin,
+    Priority, QueryError, QueryResult, RegistrationRecord, TwinValues, TwinWrite, has_dps, left_twin,
+    observe_identity, timestamp, twin_identity,
 };
 use parking_lot::Mutex;
 
@@ -342,6 +342,14 @@ impl Restorer {
     }
 }
 
+/// A hub has new messages each day. If its refusal counted as a fate, a move home would advise overwriting the twin.
 fn fate_of_refusal(error: QueryError) -> QueryResult<Option<TwinFate>> {
-    if error.cause.is_closed_hub() { Ok(Some(TwinFate::Denied)) } else { Err(error) }
+    match error.cause {
+        FailureCause::HubRefused(HubRefusal::OutOfMessages) => {
+            let problem = format!("{}; {}", error.problem, Health::OutOfMessages.remedy());
+            Err(QueryError { problem, ..error })
+        }
+        _ if error.cause.is_closed_hub() => Ok(Some(TwinFate::Denied)),
+        _ => Err(error),
+    }
 }

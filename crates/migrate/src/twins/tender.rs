@@ -1,5 +1,6 @@
 //! The background task of one lost source. It first disables the old identities of closed members, and then restores twins.
 
+use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -40,6 +41,8 @@ pub(super) struct Tender {
     restorations: Rests,
     /// The monotonic time until which the twins that a hub has refused get no attempt.
     denied_until: Duration,
+    /// The twins that wait for a hub's daily messages. Each retry would cost a DPS call, so they share the refused twins' attempt.
+    unpaid: HashSet<DeviceId>,
 }
 
 impl Tender {
@@ -54,6 +57,7 @@ impl Tender {
             reopenings: Reopenings::default(),
             restorations,
             denied_until: Duration::ZERO,
+            unpaid: HashSet::new(),
         }
     }
 
@@ -170,8 +174,11 @@ impl Tender {
         let (twins, hub) = (&*self.twins, self.source.1);
         let clock = &twins.leader.term.clock;
         let now = clock.monotonic();
+        self.unpaid = due.iter().filter_map(|(device, ..)| self.unpaid.take(device)).collect();
         due.retain(|(device, epoch, _)| self.restorations.is_over(device, *epoch, now));
-        let mut denied = Vec::from_iter(due.extract_if(.., |(.., stored)| *stored == Some(TwinFate::Denied)));
+        let mut denied = Vec::from_iter(due.extract_if(.., |(device, _, stored)| {
+            *stored == Some(TwinFate::Denied) || self.unpaid.contains(device)
+        }));
         if !self.denied_until.is_zero() {
             denied.truncate(usize::from(now >= self.denied_until));
         }
@@ -185,18 +192,24 @@ impl Tender {
             .take_while(|_| future::ready(clock.monotonic() < deadline));
         let results: Vec<_> = in_time.map(attempt).buffer_unordered(CONCURRENCY_MAX).collect().await;
         for (result, device, epoch, stored) in results.into_iter().flatten() {
+            let was_unpaid = self.unpaid.remove(&device);
             let problem = match result {
                 Ok(Some(fate @ (TwinFate::Denied | TwinFate::NoAccess))) => {
                     self.denied_until = clock.monotonic() + DENIED_INTERVAL;
                     fate.obstacle().unwrap_or_default().to_owned()
                 }
                 Ok(Some(_)) => {
-                    if stored == Some(TwinFate::Denied) {
+                    if stored == Some(TwinFate::Denied) || was_unpaid {
                         self.denied_until = Duration::ZERO;
                     }
                     continue;
                 }
                 Ok(None) => "DPS has it at no other hub".to_owned(),
+                Err(error) if error.cause.is_closed_hub() => {
+                    self.denied_until = clock.monotonic() + DENIED_INTERVAL;
+                    self.unpaid.insert(device.clone());
+                    error.problem
+                }
                 Err(error) => error.problem,
             };
             self.restorations.add(device, epoch, problem, (clock.monotonic(), RETRY_DELAYS));

@@ -132,8 +132,24 @@ proptest! {
             current = current.written(write, LATER_S);
             expected = expected.written(write, LATER_S);
         }
+        // Writes that cover the initial twin look like a save of the whole twin, which the next test has.
+        let is_written = |path: &Vec<String>| writes.iter().flat_map(leaves).any(|(written, _)| written == *path);
+        prop_assume!(initial == json!({}) || !leaves(&initial).iter().all(|(path, _)| is_written(path)));
         let (merged, has_conflict) = merge_desired(&old, &current, Some(&initial), false);
         prop_assert_eq!(leaves(&merged), leaves(&Value::Object(expected.values)));
+        prop_assert!(!has_conflict);
+    }
+
+    #[test]
+    fn save_of_the_whole_twin_chooses_no_initial_value(
+        old in object(values()),
+        initial in object(values()).prop_filter("one value is a conflict", |initial| leaves(initial).len() > 1),
+        later in object((10..13).prop_map(Value::from)),
+    ) {
+        let old = Twin::created(&old, BEFORE_S);
+        let current = Twin::created(&initial, ARRIVAL_S).written(&initial, LATER_S).written(&later, LATER_S);
+        let (merged, has_conflict) = merge_desired(&old, &current, Some(&initial), false);
+        prop_assert_eq!(leaves(&merged), leaves(&Value::Object(old.written(&later, LATER_S).values)));
         prop_assert!(!has_conflict);
     }
 
@@ -218,4 +234,19 @@ fn partial_twin_brings_only_its_writes() {
         merge_desired(&old, &current, Some(&initial), true),
         (json!({"a": 1, "b": 2, "c": 1, "d": 2}), false)
     );
+}
+
+#[test]
+fn saved_twin_with_an_unknown_initial_twin_is_a_conflict() {
+    let (old, initial) = (Twin::created(&json!({"a": 2}), BEFORE_S), json!({"a": 1, "b": 1}));
+    let current = Twin::created(&initial, ARRIVAL_S).written(&initial, LATER_S);
+    assert_eq!(merge_desired(&old, &current, None, false), (initial, true));
+}
+
+#[test]
+fn saved_partial_twin_brings_no_initial_value() {
+    let initial = json!({"a": 0, "b": 0});
+    let old = Twin::created(&initial, BEFORE_S).written(&json!({"a": 0, "b": 2}), BEFORE_S + 1);
+    let current = Twin::created(&json!({"a": 1, "b": 1}), BEFORE_S - 1);
+    assert_eq!(merge_desired(&old, &current, Some(&initial), true), (json!({"a": 1, "b": 2}), false));
 }
