@@ -229,3 +229,24 @@ async fn sweep_finds_the_first_registration_of_a_sleeper_without_a_scope() {
     assert_eq!((mapping.hub.as_str(), mapping.scope.as_str()), (A, SCOPE));
     bed.stop().await;
 }
+
+#[tokio::test]
+async fn event_finds_a_move_to_another_scope_that_leaves_the_old_identity() {
+    let bed = AzureBed::with_individuals(1).await;
+    bed.add_second_scope().await;
+    bed.clock.advance(Duration::from_secs(5));
+    let (dps, hub, prefix) = (SECOND_DPS.to_owned(), B.to_owned(), "unit-".to_owned());
+    bed.run(Command::Seed { dps, hub, prefix, registration_prefix: None, first: 0, count: 1 }).await;
+    bed.hint(ID).await;
+    bed.within(1, async || bed.berth(&format!("lookup {ID} --json")).await.contains("SEEN_ELSEWHERE")).await;
+    bed.stop().await;
+}
+
+#[tokio::test]
+async fn silent_scope_fails_no_event() {
+    let bed = AzureBed::with_individuals(1).await;
+    bed.add_second_scope().await;
+    bed.set_outage(SECOND_DPS, true).await;
+    assert_eq!(bed.hint(ID).await.finding(), ReportFinding::Confirmed);
+    bed.stop().await;
+}

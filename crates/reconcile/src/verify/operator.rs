@@ -61,6 +61,9 @@ impl Verifier {
                 Err(error) => error.into(),
             };
             let first = verify().await;
+            if first.finding == Finding::Confirmed {
+                return self.find_newer_scope(device).await.unwrap_or(first);
+            }
             if first.finding != Finding::Changed {
                 return first;
             }

@@ -1,9 +1,12 @@
-//! Asks the other scopes for a device that its mapped hub lacks.
+//! Asks the other scopes for a device that its mapped hub lacks, or that an event names.
 
 use std::time::Duration;
 
 use berth_core::reconcile::{DRIFT_TTL_MS, DpsReading, DriftSide, HubFact, ObservedRegistration, Source};
 use berth_core::{DeviceId, Mapping, RegistrationId, Scope};
+use futures_util::stream::FuturesUnordered;
+use futures_util::{StreamExt, future};
+use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use super::Verifier;
@@ -19,8 +22,49 @@ use crate::outcome::{Finding, QueryError, QueryResult, Verification};
 const SCOPES_WAIT_MAX: Duration = Duration::from_secs(3);
 /// An event has already waited for the silent scope, and its caller waits only for [`super::device::VERIFY_WAIT_MAX`].
 const UNREAD_HUBS_WAIT_MAX: Duration = Duration::from_millis(400);
+/// An event waits this long for the other scopes. Their checks go on without it.
+const NEWER_SCOPE_WAIT_MAX: Duration = Duration::from_millis(500);
 
 impl Verifier {
+    /// Looks for a newer registration of a device that its own scope has confirmed.
+    ///
+    /// A move to another DPS instance leaves the old record and the old identity. That identity would take twin writes
+    /// until the next sweep.
+    pub(super) async fn find_newer_scope(&self, device: &DeviceId) -> Option<Verification> {
+        let mapping = self.term.mapping(device).ok()??;
+        let own = mapping.scope?;
+        let snapshot = self.term.directory.newest();
+        let awaited = FuturesUnordered::new();
+        for scope in snapshot.topology().scopes() {
+            if scope.no == own || !scope.has_dps() || scope.credential_ref.is_empty() {
+                continue;
+            }
+            let Some(id) = self.likely_registration(scope, device, &mapping) else { continue };
+            let (sender, result) = oneshot::channel();
+            if self.term.azure.dps_failures.of(scope.no).is_none() {
+                awaited.push(result);
+            }
+            let (verifier, device, scope) = (self.clone(), device.clone(), scope.clone());
+            // The budget of the device's own scope limits the number of these tasks.
+            self.term.spawn("other-scope", async move {
+                let candidate = Candidate { scope: &scope, id: &id, is_new: false };
+                match verifier.check_other_scope(&device, candidate, Priority::Spare).await {
+                    Ok(found) if found.finding != Finding::Confirmed => drop(sender.send(found)),
+                    // The move of a whole group to another instance spends the spare budget with its events.
+                    Err(error) if !error.is_from_azure => verifier.defer_if_unchecked(&device, &error.into()),
+                    _ => {}
+                }
+            });
+        }
+        drop(snapshot);
+        let mut found = awaited.filter_map(|result| future::ready(result.ok()));
+        self.term
+            .clock
+            .timeout_at(self.term.clock.instant() + NEWER_SCOPE_WAIT_MAX, found.next())
+            .await
+            .ok()?
+    }
+
     /// Returns `None` if no scope has a registration that counts. `check` then says what the scopes have shown.
     pub(super) async fn search_for_missing(
         &self,
