@@ -10,6 +10,8 @@ mod isolation;
 mod keys;
 mod lockouts;
 mod messages;
+mod modules;
+mod order;
 mod placement;
 mod queries;
 mod read_through;

@@ -4,6 +4,7 @@
 mod format;
 mod held;
 mod keys;
+mod order;
 
 use std::collections::BTreeMap;
 use std::time::Instant;
@@ -23,12 +24,15 @@ use crate::body::Payload;
 use crate::copies::Copies;
 use crate::device::{already_exists, is_between_hubs, no_hub_error};
 use crate::error::{ERROR_CODE, GatewayError, HubErrorCode, new_tracking_id};
+use crate::hold::{is_leaving, module_error};
 use crate::locate::{Search, fan_out, is_unmapped, moving_error, refuse_write};
 use crate::placement::{CreateOutcome, Placement, parent_of};
 use crate::proxy::{BufferedRequest, Proxy, halfway_to, relay_response};
 use crate::route::{Operation, Route};
+use crate::write_order::out_of_turn_error;
 use format::{BulkItem, BulkResult, parse_items};
 use held::Hold;
+use order::Places;
 
 /// The hub that gets an item.
 struct Destination {
@@ -89,6 +93,7 @@ struct BulkCall<'a> {
     policy_key: Option<&'a str>,
     /// The online hubs.
     hubs: Vec<String>,
+    places: Places<'a>,
     tracking_id: String,
 }
 
@@ -104,6 +109,7 @@ impl Proxy {
             }
             _ => (parse_items(&request.body)?, None),
         };
+        let places = Places::take(&self.write_order, &items);
         let creates = items.iter().filter(|item| item.may_create_device()).map(|item| item.device.as_str());
         let _turn = self.wait_to_create(creates.collect(), request.deadline).await?;
         let hubs = self.online_hubs(request.deadline).await?;
@@ -113,6 +119,7 @@ impl Proxy {
             route,
             policy_key: policy_key.as_deref(),
             hubs,
+            places,
             tracking_id: new_tracking_id(),
         };
         let mut result = BulkResult::default();
@@ -142,7 +149,7 @@ impl BulkCall<'_> {
         let (mut by_hub, mut disabled) = (BTreeMap::<String, Vec<&BulkItem>>::new(), Vec::new());
         let (mut placed, mut copies, mut remaining) =
             (BTreeMap::new(), BTreeMap::new(), Remaining::default());
-        for (item, destination) in items.into_iter().zip(destinations) {
+        for (&item, destination) in items.iter().zip(destinations) {
             if !matches!(destination, Err(Unsent::Held(Hold { refusal: None, .. }))) {
                 call_log::item(
                     item.device.as_str(),
@@ -177,6 +184,8 @@ impl BulkCall<'_> {
                 }
             }
         }
+        let held = remaining.held.iter().map(|(item, _)| *item);
+        self.places.end_pass(&items, remaining.missing.iter().map(|missing| missing.item), held);
         remaining
     }
 
@@ -199,11 +208,18 @@ impl BulkCall<'_> {
                 result.map_err(|error| error.explained_by(problem))?
             }
         };
+        if self.places.is_behind_a_wait(item) {
+            let refusal = out_of_turn_error(&destination.hub);
+            return Err(match pass {
+                Pass::FollowMissing => refusal.into(),
+                _ => Unsent::Held(Hold { hub: destination.hub, refusal: Some(refusal) }),
+            });
+        }
         Ok((destination, copies))
     }
 
     fn is_guarded(&self, item: &BulkItem) -> bool {
-        !self.proxy.accept_loss && item.writes_only_twin()
+        !self.proxy.accept_loss && (item.writes_only_twin() || item.may_create_module())
     }
 
     /// Logs the error of an item, and returns its entry in the result.
@@ -228,7 +244,11 @@ impl BulkCall<'_> {
             Ok(at) => at,
             Err(error) => return Ok(self.locate_unresolved(item, error, deadline).await?),
         };
+        if item.may_create_module() && self.is_guarded(item) && is_leaving(&at) {
+            return Err(module_error(&at).into());
+        }
         if at.doubt.is_some() && self.is_guarded(item) {
+            self.places.set_waiting(item);
             return match pass {
                 Pass::Held => self.check_held(item, at, deadline).await,
                 _ => Err(Unsent::Held(Hold { hub: at.hub, refusal: None })),

@@ -1,6 +1,7 @@
 //! Forwards a single-device call to the device's hub, and follows the device if it moves.
 
 mod identity;
+mod twin_write;
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -25,12 +26,14 @@ use crate::body::Payload;
 use crate::diagnosis::FailureKind;
 use crate::error::{GatewayError, HubErrorCode};
 use crate::fault::Fault;
+use crate::hold::{is_leaving, module_error};
 use crate::hubs::{HubError, unreached_error};
 use crate::locate::{Search, is_unmapped, moving_error, refuse_write};
 use crate::permits::HubPermit;
 use crate::placement::{CreateOutcome, parent_of};
 use crate::proxy::{BufferedRequest, DIRECTORY_RETRY_AFTER, Proxy, halfway_to, relay_response};
 use crate::route::{Operation, Route, query_parameter};
+use crate::write_order::Place;
 
 /// Response header with the mapping's source and its age in seconds. Set only if the mapping was not
 /// linearizable.
@@ -89,13 +92,29 @@ pub(crate) fn method_timeout(route: &Route, uri: &Uri, body: &[u8]) -> Duration 
 }
 
 impl Proxy {
-    /// Sends a call to the device's hub, or only to `hub` if that is set.
+    pub(crate) async fn forward_device_call(
+        &self,
+        route: &Route,
+        device: &DeviceId,
+        request: BufferedRequest,
+    ) -> Result<Response<Payload>, GatewayError> {
+        match identity::change_in(route, &request) {
+            Some(change) => Box::pin(self.forward_change(route, device, request, change)).await,
+            None if route.operation.writes_twin() => {
+                Box::pin(self.forward_twin_write(route, device, request)).await
+            }
+            None => self.forward_call(route, device, request, None, None).await,
+        }
+    }
+
+    /// Sends a call to the device's hub, or only to `hub` if that is set. A twin write has a `place`.
     async fn forward_call(
         &self,
         route: &Route,
         device: &DeviceId,
         request: BufferedRequest,
         hub: Option<&str>,
+        place: Option<&Place<'_>>,
     ) -> Result<Response<Payload>, GatewayError> {
         let (operation, is_module_identity) = (route.operation, route.is_module_identity());
         let (segments, query) = (route.segments(), request.uri.query());
@@ -106,10 +125,14 @@ impl Proxy {
         let writes_identity = operation == Operation::PutIdentity && !is_module_identity;
         // A PUT without `If-Match` creates an identity and never updates one.
         let creates = writes_identity && !headers.contains_key(IF_MATCH);
+        let guards_module = operation == Operation::PutIdentity
+            && is_module_identity
+            && !headers.contains_key(IF_MATCH)
+            && !self.accept_loss;
         let deadline = request.deadline;
         let _turn = self.wait_to_create(Vec::from_iter(creates.then(|| device.as_str())), deadline).await?;
         let remaining = request.remaining();
-        let probe = creates.then(|| {
+        let probe = (creates || guards_module).then(|| {
             let (name, headers) = (Operation::GetIdentity.name(), headers.clone());
             Relay::new(name, Method::GET, &segments, query, headers, Bytes::new())
         });
@@ -126,7 +149,9 @@ impl Proxy {
             .then(|| method_timeout(route, &request.uri, &request.body));
         let relay = Relay::new(operation.name(), request.method, &segments, query, headers, request.body);
         let hubs = if creates { self.online_hubs(deadline).await? } else { Vec::new() };
-        let search = probe.as_ref().map(|probe| IdentitySearch { probe, hubs: &hubs });
+        let (new_module, new_device) =
+            if guards_module { (probe.as_ref(), None) } else { (None, probe.as_ref()) };
+        let search = new_device.map(|probe| IdentitySearch { probe, hubs: &hubs });
         let (was_missing, permit) = (&AtomicBool::new(false), &Mutex::default());
         let hub_call = HubCall {
             proxy: self,
@@ -136,6 +161,8 @@ impl Proxy {
             operation,
             method_timeout,
             module_probe,
+            new_module,
+            place,
             deadline,
             was_missing,
             permit,
@@ -143,7 +170,9 @@ impl Proxy {
         if let Some(hub) = hub {
             return Box::pin(hub_call.forward_to(device.as_str(), hub)).await;
         }
-        let call = Call { repeatable: operation.is_read(), ..self.call(operation, remaining) };
+        let mut call = Call { repeatable: operation.is_read(), ..self.call(operation, remaining) };
+        // DPS replaces a copy when its device arrives, and so deletes a module that was created there.
+        call.accept_loss &= !guards_module;
         let mut drift = None;
         let future = self.resolver_for(operation).with_device_or_drift(
             device.as_str(),
@@ -212,7 +241,7 @@ impl Proxy {
                 }
             }
             Err(DeviceError::Unresolved(ResolveError::Failed(error))) => {
-                return Err(self.lookup_error(self.is_guarded(operation), &error));
+                return Err(self.lookup_error(!call.accept_loss, &error));
             }
         };
         Ok(relay_response(response))
@@ -256,6 +285,9 @@ struct HubCall<'a> {
     method_timeout: Option<Duration>,
     /// For module identity calls: a read of the device, which disambiguates a 401.
     module_probe: Option<&'a Relay>,
+    /// For the creation of a module that a move must not delete: a read of that module.
+    new_module: Option<&'a Relay>,
+    place: Option<&'a Place<'a>>,
     deadline: Instant,
     /// Set once a hub reports the device as not found or offline, or the call is held.
     was_missing: &'a AtomicBool,
@@ -286,6 +318,15 @@ impl HubCall<'_> {
                 let found = self.read_identity(search, &at.hub).await;
                 found.and_then(|_| Err(already_exists(&at.device_id, &at.hub)))
             }
+            _ if let Some(read) = self.new_module
+                && is_leaving(&at) =>
+            {
+                // An app that makes sure of a module expects the hub's conflict if that exists.
+                match (HubCall { operation: Operation::GetIdentity, ..self }).send(read, &at.hub).await {
+                    Ok(_) => self.send_checked(&at.device_id, &at.hub).await,
+                    Err(_) => Err(module_error(&at).into()),
+                }
+            }
             _ => self.send_checked(&at.device_id, &at.hub).await,
         };
         let failure = result.as_ref().err().map(HubError::seen);
@@ -309,6 +350,7 @@ impl HubCall<'_> {
     fn admit_wait(self, at: &Resolved) -> Result<(), GatewayError> {
         let is_expected = at.moving.as_ref().is_some_and(|moving| moving.to == at.hub);
         let may_wait = is_expected || self.was_missing.load(Ordering::Relaxed);
+        self.place.inspect(|place| place.set_waiting());
         if may_wait && !self.start_waiting() {
             return Err(moving_error(&at.hub).with_retry_after(ENROLLING_RETRY_AFTER));
         }
@@ -318,6 +360,7 @@ impl HubCall<'_> {
     /// Returns true if a held write may wait. It counts as a call that waits for a moving device.
     fn admit_hold(self, at: &Resolved) -> bool {
         self.was_missing.store(true, Ordering::Relaxed);
+        self.place.inspect(|place| place.set_waiting());
         self.acquire_permit(&at.hub).is_ok() && self.start_waiting()
     }
 
@@ -413,6 +456,7 @@ impl HubCall<'_> {
     /// Sends the call unless it would create a duplicate identity.
     async fn send_checked(self, device: &str, hub: &str) -> Result<Response<RelayedBody>, HubError> {
         if self.search.is_none() {
+            self.take_turn(hub).await?;
             return self.send(self.relay, hub).await;
         }
         self.check_other_hubs(device, hub).await?;

@@ -1,17 +1,18 @@
-//! The gateway's part in holding twin writes and messages while their hub could lose them. The leader decides, except
-//! for a device that lookups give no hub.
+//! The gateway's part in holding twin writes, messages and new modules while their hub could lose them. The leader
+//! decides, except for a device that lookups give no hub, and for a module at a hub that its device is leaving.
 
 use std::time::{Duration, Instant};
 
 use berth_client::v1::{GetResponse, OperationKind};
-use berth_client::{ApiError, Call, Error};
+use berth_client::{ApiError, Call, Error, Resolved};
 
+use crate::device::is_between_hubs;
 use crate::diagnosis::{FailureKind, for_apps};
 use crate::error::{GatewayError, HubErrorCode};
 use crate::proxy::{DIRECTORY_RETRY_AFTER, Proxy};
 use crate::route::Operation;
 
-/// `Retry-After` for a write to a disabled or retired device. Such a device does not arrive by itself.
+/// `Retry-After` for a call whose device may not arrive for a long time, because it is disabled, retired or asleep.
 const IDLE_RETRY_AFTER: Duration = Duration::from_secs(60);
 
 impl Proxy {
@@ -66,6 +67,26 @@ impl Proxy {
         );
         Err(held_error(&problem, IDLE_RETRY_AFTER).at_hub(mapped))
     }
+}
+
+/// Returns true if lookups name the hub that a move is taking the device from. DPS moves no module.
+pub(crate) fn is_leaving(at: &Resolved) -> bool {
+    at.moving.as_ref().is_some_and(|moving| {
+        let origin = if moving.returning { &moving.to } else { &moving.from };
+        is_between_hubs(moving) && *origin == at.hub
+    })
+}
+
+pub(crate) fn module_error(at: &Resolved) -> GatewayError {
+    let message = format!(
+        "the device is moving away from {}, which would delete a new module; create it once the device has arrived; \
+         accept_loss creates it anyway; the call did not run",
+        at.hub
+    );
+    GatewayError::new(HubErrorCode::ServiceUnavailable, message)
+        .with_retry_after(IDLE_RETRY_AFTER)
+        .at_hub(&at.hub)
+        .with_kind(FailureKind::Moving)
 }
 
 fn held_error(problem: &str, retry_after: Duration) -> GatewayError {

@@ -12,6 +12,7 @@
 //! buffers the body, because a retry may go to another hub. `device` calls `with_device`, and `fleet` merges the
 //! responses of all online hubs. Writes never use a fallback mapping. Continuation tokens are stateless.
 //! `hold` keeps twin writes and messages from a hub that could lose them, and `copies` revokes a moving device at both hubs.
+//! `write_order` keeps a later twin write from overtaking one that waits.
 //!
 //! `hub_connection` keeps one `amqp/client` connection per hub and sends the current token every minute. The client
 //! never resends a message, and reports "not sent" only if the message can no longer leave. `feedback` holds at most
@@ -50,6 +51,7 @@ mod refusals;
 mod route;
 mod run;
 mod start_error;
+mod write_order;
 mod write_timeout;
 
 pub use config::{Config, ConfigError, Settings};

@@ -25,6 +25,7 @@ use crate::permits::HubPermit;
 use crate::placement::Creations;
 use crate::rechecks::Rechecks;
 use crate::route::Operation;
+use crate::write_order::WriteOrder;
 
 /// `Retry-After` when the directory is unavailable. It outlasts an election.
 pub(crate) const DIRECTORY_RETRY_AFTER: Duration = Duration::from_secs(2);
@@ -45,6 +46,7 @@ pub(crate) struct Proxy {
     pub(crate) hubs: HubClients,
     pub(crate) placement: Option<PlacementConfig>,
     pub(crate) creations: Creations,
+    pub(crate) write_order: WriteOrder,
     pub(crate) missed_ids: MissedIds,
     pub(crate) rechecks: Rechecks,
     pub(crate) metrics: Arc<Metrics>,
@@ -141,7 +143,7 @@ impl Proxy {
 }
 
 /// A request with its whole body, so that it can be sent to more than one hub.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(crate) struct BufferedRequest {
     pub(crate) method: Method,
     pub(crate) uri: Uri,

@@ -28,6 +28,7 @@ use crate::probes::{ProbeHandler, Readiness};
 use crate::proxy::Proxy;
 use crate::rechecks::Rechecks;
 use crate::start_error::StartError;
+use crate::write_order::WriteOrder;
 
 /// The leader gives another scope's DPS a second. With no more than that, a stamp that hangs would fail the first call to
 /// each new device of the others, because the search needs its hubs.
@@ -171,6 +172,7 @@ impl Gateway {
             hubs,
             placement: config.placement,
             creations: Creations::default(),
+            write_order: WriteOrder::default(),
             missed_ids: Default::default(),
             rechecks,
             metrics: Arc::clone(&metrics),

@@ -191,10 +191,10 @@ async fn deleting_a_module_leaves_both_identities() {
     let test = switched_onto_copy(|_| ()).await;
     let path = ["devices", ID, "modules", "m"];
     let module = json!({ "deviceId": ID, "moduleId": "m" }).to_string();
-    assert!(send(&test.app, Method::PUT, &path, HeaderMap::new(), &module).await.0 < 300);
+    assert!(send(&test.bed.hubs[B], Method::PUT, &path, HeaderMap::new(), &module).await.0 < 300);
     let any = HeaderMap::from_iter([(IF_MATCH, "*".parse().unwrap())]);
     assert_eq!(send(&test.app, Method::DELETE, &path, any, "").await.0, 204);
-    assert!(send(&test.app, Method::PUT, &path, HeaderMap::new(), &module).await.0 < 300);
+    assert!(send(&test.bed.hubs[B], Method::PUT, &path, HeaderMap::new(), &module).await.0 < 300);
     let item = json!([{ "id": ID, "moduleId": "m", "importMode": "delete" }]);
     assert_eq!(call(&test.app, "POST /devices", item).await.0, 200);
     assert_eq!(statuses(&test).await, ["enabled"; 2]);

@@ -224,3 +224,15 @@ async fn disabled_device_without_a_copy_takes_twin_writes_at_the_source() {
     assert_eq!(test.bed.hubs[A].twin(&device(ID)).await.unwrap().tags.unwrap()["ring"], 1);
     test.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn held_message_says_that_its_way_out_ends_a_pause() {
+    let test = GatewayTest::with_settings(impatient).await;
+    test.bed.seed_and_assign("a-", A, 1).await;
+    test.bed.berth(&format!("migrate create {ID} --to {B} --automatic")).await;
+    wait_until("the member is redirected", async || test.bed.enrolled_hub(ID).await == B).await;
+    test.bed.berth("migrate pause 1").await;
+    let sent = send(&connect(&test.gateway).await, ID, "held").await;
+    assert_rejected(sent, Condition::Timeout, "--accept QUEUED_MESSAGES`, which also ends the pause");
+    test.stop().await;
+}

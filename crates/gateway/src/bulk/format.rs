@@ -90,9 +90,15 @@ impl BulkItem {
     }
 
     pub(super) fn may_create_device(&self) -> bool {
-        !self.renews_key
-            && self.module().is_none()
-            && self.mode().is_none_or(|mode| mode.to_ascii_lowercase().starts_with("create"))
+        self.may_create() && self.module().is_none()
+    }
+
+    pub(super) fn may_create_module(&self) -> bool {
+        self.may_create() && self.module().is_some()
+    }
+
+    fn may_create(&self) -> bool {
+        !self.renews_key && self.mode().is_none_or(|mode| mode.to_ascii_lowercase().starts_with("create"))
     }
 
     /// The other modes can disable a device, which must never wait.

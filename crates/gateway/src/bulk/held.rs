@@ -1,4 +1,5 @@
-//! Sends the twin writes of a bulk change whose mappings are in doubt. The other items have gone before them.
+//! Sends the items of a bulk change whose mappings are in doubt, or that wait for an earlier write. The other items have
+//! gone before them.
 
 use std::future::ready;
 use std::time::{Duration, Instant};
@@ -43,6 +44,7 @@ impl BulkCall<'_> {
             }
             tokio::time::sleep(DEFAULT_DELAY).await;
         }
+        held.iter().for_each(|(item, _)| self.places.leave(item));
         result
             .errors
             .extend(held.iter().filter_map(|(item, hold)| Some(self.fail(item, hold.refusal.as_ref()?))));

@@ -12,19 +12,7 @@ use crate::proxy::{BufferedRequest, DIRECTORY_RETRY_AFTER, Proxy, halfway_to};
 use crate::route::{Operation, Route};
 
 impl Proxy {
-    pub(crate) async fn forward_device_call(
-        &self,
-        route: &Route,
-        device: &DeviceId,
-        request: BufferedRequest,
-    ) -> Result<Response<Payload>, GatewayError> {
-        match change_in(route, &request) {
-            Some(change) => Box::pin(self.forward_change(route, device, request, change)).await,
-            None => self.forward_call(route, device, request, None).await,
-        }
-    }
-
-    async fn forward_change(
+    pub(super) async fn forward_change(
         &self,
         route: &Route,
         device: &DeviceId,
@@ -39,7 +27,7 @@ impl Proxy {
             // Save half the time for the copies.
             request.deadline = halfway_to(deadline);
         }
-        let result = self.forward_call(route, device, request, hub).await;
+        let result = self.forward_call(route, device, request, hub, None).await;
         let outcome = match (result.as_ref().map(Response::status), hub) {
             (Ok(status), _) if status.is_success() => Outcome::Done,
             // DPS has just moved the identity. After a 404, the app would take the device for deleted.
@@ -66,7 +54,7 @@ impl Proxy {
 }
 
 /// Returns `None` unless the call updates or deletes the identity of a device.
-fn change_in(route: &Route, request: &BufferedRequest) -> Option<Change> {
+pub(super) fn change_in(route: &Route, request: &BufferedRequest) -> Option<Change> {
     match route.operation {
         _ if route.is_module_identity() => None,
         Operation::DeleteIdentity => Some(Change::Delete),
