@@ -16,6 +16,8 @@ use super::old_identity::{DELETED, DISABLED, has_disabled_enrollment, has_return
 
 /// A search finds what an earlier leader has disabled, and repeats a failed attempt.
 const SEARCH_INTERVAL: Duration = Duration::from_hours(1);
+/// A new leader starts without budget, so its first search at a small hub fails.
+const SEARCH_RETRY: Duration = Duration::from_secs(30);
 const PAGES_MAX: usize = 100;
 
 #[derive(Default)]
@@ -57,6 +59,9 @@ impl Reopenings {
         }
         if must_search && let Err(error) = self.search(leader, hub).await {
             tracing::debug!(hub = %hub.name, problem = error.problem, "cannot search for disabled old identities");
+            if !error.is_from_azure && error.cause.is_temporary() {
+                self.search_due = clock.monotonic() + SEARCH_RETRY;
+            }
         }
         let mut awaited = BTreeSet::new();
         while clock.monotonic() < deadline
