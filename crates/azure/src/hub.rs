@@ -21,3 +21,5 @@ pub use twin::{Twin, TwinChange, TwinProperties};
 pub const API_VERSION: &str = "2021-04-12";
 /// The status reason of an identity that Berth has disabled for a short time. Berth enables no other identity.
 pub const MOVE_MARKER: &str = "Berth is moving this device";
+/// Selects the devices with queued cloud-to-device messages. Azure does not document this filter, so `berth drill` checks it.
+pub const QUEUED_CONDITION: &str = "cloudToDeviceMessageCount > 0";

@@ -26,7 +26,7 @@ mod waves;
 
 pub use crate::decide::pause_after_restore;
 pub use conflict::Conflict;
-pub use consent::accept_command;
+pub(crate) use consent::accept_command;
 pub(crate) use enrollment::controlling_scope;
 pub use enrollment::is_without_lever;
 pub use left_twin::{LostSource, RESTORE_WITHIN_MS, TwinFate, TwinMark};

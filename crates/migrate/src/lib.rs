@@ -41,7 +41,7 @@
 //! | `nudge` | Asks a device to register again. A disconnect leaves a marker in the identity, so any leader can release it. |
 //! | `arrivals` | Follows uninstructed members, stragglers and members without DPS, and checks that canaries connect |
 //! | `omitted` | Counts the devices that the move of a hub or a tenant has omitted |
-//! | `moves`, `survey`, `switches`, `verdict` | `moves` builds the parts above for one term. The others use them to find the risks of a plan, to check the target and DPS before a cut-over switches a wave, and to decide whether a move is blocked. |
+//! | `moves`, `survey`, `switches`, `verdict` | `moves` builds the parts above for one term. The others use them to find the risks of a plan and of a group's command, to check the target and DPS before a cut-over switches a wave, and to decide whether a move is blocked. |
 //! | `traffic` | Switches Traffic Manager endpoints |
 //! | `driver`, `worker` | Advance each migration through its phases, and move its members |
 //! | `migrator` | The entry point |

@@ -85,7 +85,7 @@ impl Migrator {
         arm: Option<ArmClient>,
         traffic_margin: Duration,
         audit: AuditLog,
-    ) -> [(&'static str, Task); 12] {
+    ) -> [(&'static str, Task); 13] {
         let arm = arm.map(Arc::new);
         let switch_traffic = move |moves: Arc<Moves>| {
             TrafficSwitcher::new(Arc::clone(&moves.leader.term), arm.clone(), audit.clone()).run()
@@ -102,6 +102,7 @@ impl Migrator {
             ),
             ("uninstructed-arrivals", self.task(async |moves| moves.uninstructed.run().await)),
             ("blocked-migrations", self.task(async |moves| moves.count_blocked().await)),
+            ("migration-surveys", self.task(Moves::run_surveys)),
             ("revoked-members", self.task(async |moves| moves.revoked.run().await)),
             ("left-twins", self.task(|moves| Arc::clone(&moves.twins).run())),
             ("canaries", self.task(async |moves| moves.canaries.run().await)),
@@ -138,8 +139,8 @@ impl Migrator {
                 return Some(reason);
             }
             let no = snapshot.device(device).ok()??.member?.migration;
-            let text = withheld.entry(no).or_insert_with(|| moves.withheld(no));
-            Some(text.as_ref().map_or(reason, |text| GROUP_ELSEWHERE.because(text)))
+            let risk = withheld.entry(no).or_insert_with(|| moves.withheld(no));
+            Some(risk.as_ref().map_or(reason, |risk| GROUP_ELSEWHERE.because(&risk.text)))
         };
         members.iter().map(reason).collect()
     }

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use berth_core::member_check::{GROUP_ELSEWHERE, Hindrance, LOCKED_OUT, held_by_hook};
+use berth_core::risk::{Risk, RiskKind};
 use berth_core::{DeviceId, Epoch, MigrationNo};
 use berth_reconcile::{Doctor, Leader};
 use parking_lot::Mutex;
@@ -20,7 +21,7 @@ use crate::status::holds::Holds;
 use crate::status::idle_rollback::IdleRollbacks;
 use crate::status::quota_waits::QuotaWaits;
 use crate::status::reasons::Reasons;
-use crate::survey::twins::PlanQueries;
+use crate::survey::queries::PlanQueries;
 use crate::switches::Switches;
 use crate::twins::restore::Restorer;
 use crate::twins::sources::LeftTwins;
@@ -84,7 +85,7 @@ impl Moves {
             )),
             quota_waits,
             plan_queries: PlanQueries::default(),
-            holds: Holds::new(Arc::clone(term)),
+            holds: Holds::new(Arc::clone(term), health.clone()),
             switches: Switches::default(),
             samples: Samples::default(),
             blocked_count: Mutex::default(),
@@ -97,9 +98,13 @@ impl Moves {
     }
 
     /// Says why Berth prints no command for the groups of a migration. Returns `None` if nothing withholds it.
-    pub fn withheld(&self, no: MigrationNo) -> Option<String> {
-        let of_twins = || self.twins.withheld_from(self.leader.term.directory.newest().migrations().get(no)?);
-        self.holds.of(no).withheld(no).or_else(of_twins)
+    pub fn withheld(&self, no: MigrationNo) -> Option<Risk> {
+        let snapshot = self.leader.term.directory.newest();
+        let migration = snapshot.migrations().get(no)?;
+        self.holds.withheld(migration).or_else(|| {
+            let text = self.twins.withheld_from(migration)?;
+            Some(Risk { accept: RiskKind::NotChecked.into(), ..Risk::new(RiskKind::OfGroup, text) })
+        })
     }
 
     /// Replaces the command in a member's reason while it is withheld.
@@ -107,7 +112,7 @@ impl Moves {
         if reason.kind != GROUP_ELSEWHERE.kind {
             return reason;
         }
-        self.withheld(no).map_or(reason, |text| GROUP_ELSEWHERE.because(&text))
+        self.withheld(no).map_or(reason, |risk| GROUP_ELSEWHERE.because(&risk.text))
     }
 
     /// Returns the reason why a member has not settled, if the leader knows one.
@@ -118,7 +123,13 @@ impl Moves {
         let of_nudge = self.disconnects.hook_wait(device).or_else(|| self.nudges.failure(device, epoch));
         let reason = self.hook_hold(device, epoch).or_else(|| self.reasons.get(device, epoch, of_nudge));
         // The member counts as pending, so its last check must not say that nothing waits for it.
-        reason.filter(|reason| *reason != LOCKED_OUT)
+        let reason = reason.filter(|reason| *reason != LOCKED_OUT)?;
+        let snapshot = self.leader.term.directory.newest();
+        let member = snapshot.device(device).ok().flatten().and_then(|mapping| mapping.member);
+        Some(match member.and_then(|member| snapshot.migrations().get(member.migration)) {
+            Some(migration) => reason.in_phase_of(migration),
+            None => reason,
+        })
     }
 
     fn hook_hold(&self, device: &DeviceId, epoch: Epoch) -> Option<Hindrance> {

@@ -5,3 +5,4 @@ pub mod holds;
 pub mod idle_rollback;
 pub mod quota_waits;
 pub mod reasons;
+pub mod surveys;

@@ -1,12 +1,19 @@
-//! Finds the risks of a planned move. It reads Azure, and changes nothing.
+//! Finds the risks of a planned move, and of a migration that waits for a group (`own`). It changes nothing in Azure, and
+//! no plan decides what a migration withholds.
 //!
 //! Each sampled member gives one [`Hop`]. Each pair of hubs gives another, which stands for the members that were not read.
 
 mod dps;
 mod group_advice;
 mod group_counts;
+mod group_losses;
+mod group_rows;
+mod modules;
+mod own;
+pub mod queries;
+mod risks;
 pub mod sample;
-pub mod twins;
+mod twins;
 mod unmoved;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -17,10 +24,9 @@ use berth_core::hop::{Enrollment, Health, Hop, OldTwin, Record};
 use berth_core::migration::TwinFate;
 use berth_core::plan::PLAN_ENROLLMENTS_MAX;
 use berth_core::risk::{Affected, Risk, RiskKind, RiskKinds};
-use berth_core::{DeviceId, Hub, HubName, HubNo, Mapping, MigrationNo, ScopeNo, Status, counted};
-use berth_io::az;
+use berth_core::{DeviceId, Hub, HubName, HubNo, Mapping, MigrationNo, ScopeNo, Status};
 use berth_proto::convert::risk_message;
-use berth_proto::{internal as peer, v1};
+use berth_proto::internal as peer;
 use berth_reconcile::{
     FailureCause, GroupRow, HubHealth, QueryError, QueryResult, RegistrationIds, Term, left_twin,
     twin_identity,
@@ -28,16 +34,18 @@ use berth_reconcile::{
 use berth_store::machine::Snapshot;
 use futures_util::future::{OptionFuture, join_all};
 use parking_lot::Mutex;
-use tokio::sync::Semaphore;
+use tokio::sync::{OnceCell, Semaphore};
 use tokio::time::Instant;
 
-use self::twins::PlanQueries;
+use self::group_losses::{GroupLosses, Pointing};
+use self::modules::SeenModules;
+use self::queries::{Page, PlanQueries};
+use self::risks::Unsampled;
 use crate::groups::pointing::AdvisedGroups;
 use crate::member::groups::{GroupSearch, Groups};
 use crate::member::hubs::PROBES_MAX;
 use crate::moves::Moves;
 use crate::omitted::left_behind::drifted_to;
-use crate::status::holds::Holds;
 use crate::twins::sources::LeftTwins;
 
 /// Time limit for a survey. It must be shorter than a follower's timeout for forwarded calls.
@@ -47,17 +55,6 @@ const URGENT_TIME_LIMIT: Duration = Duration::from_secs(2);
 const CONCURRENCY_MAX: usize = 8;
 /// The default budget covers the whole sample of a move of this size, and leaves time for its groups.
 const FULL_SAMPLE_MAX: u64 = 10;
-/// The risks that only an enrollment or a registration shows.
-const FROM_DPS: [RiskKind; 8] = [
-    RiskKind::NoLever,
-    RiskKind::TwinNotCarried,
-    RiskKind::EnrollmentDisabled,
-    RiskKind::KeepsHub,
-    RiskKind::OfGroup,
-    RiskKind::OtherWebhook,
-    RiskKind::HubNotOffered,
-    RiskKind::NoPolicy,
-];
 
 struct MoveSurvey<'a> {
     term: &'a Arc<Term>,
@@ -65,23 +62,25 @@ struct MoveSurvey<'a> {
     hub_health: &'a HubHealth,
     groups: &'a Groups,
     advised: &'a AdvisedGroups,
-    holds: &'a Holds,
     left_twins: &'a LeftTwins,
     queries: &'a PlanQueries,
     snapshot: Snapshot,
     request: peer::SurveyMove,
+    /// Set if a migration surveys itself. It has the risks that are not accepted.
+    own: Option<RiskKinds>,
     time_limit: Duration,
     /// The monotonic time at which the survey began.
     started_at: Duration,
     deadline: Instant,
+    /// The end of the sample's reads in DPS, which use all spare budget. A migration's other reads can take longer.
+    dps_deadline: Instant,
     scopes: BTreeMap<ScopeNo, dps::ScopeReads>,
     twin_reads: BTreeMap<HubNo, Semaphore>,
     /// The hubs whose probe has not ended in time.
     silent_hubs: Mutex<BTreeSet<HubNo>>,
     /// The facts that could not be read, each with its first cause.
     gaps: Mutex<BTreeMap<String, QueryError>>,
-    /// A query for modules has failed for now, as in a leader's first seconds.
-    lacks_modules: Mutex<bool>,
+    module_pages: BTreeMap<HubNo, OnceCell<QueryResult<Page>>>,
 }
 
 /// A sampled member.
@@ -152,25 +151,27 @@ impl<'a> MoveSurvey<'a> {
         let time_limit = if request.is_urgent { URGENT_TIME_LIMIT } else { TIME_LIMIT };
         let snapshot = leader.term.directory.newest();
         let topology = snapshot.topology();
+        let deadline = leader.term.clock.instant() + time_limit;
         Self {
             term: &leader.term,
             ids: &leader.ids,
             hub_health: &leader.health,
             groups: &moves.groups,
             advised: &moves.advised,
-            holds: &moves.holds,
             left_twins: &moves.twins,
             queries: &moves.plan_queries,
             scopes: topology.scopes().map(|scope| (scope.no, dps::ScopeReads::default())).collect(),
             twin_reads: topology.hubs().map(|hub| (hub.no, Semaphore::new(CONCURRENCY_MAX))).collect(),
+            module_pages: topology.hubs().map(|hub| (hub.no, OnceCell::new())).collect(),
             silent_hubs: Mutex::default(),
             snapshot,
             request,
+            own: None,
             time_limit,
             started_at: leader.term.clock.monotonic(),
-            deadline: leader.term.clock.instant() + time_limit,
+            deadline,
+            dps_deadline: deadline,
             gaps: Mutex::default(),
-            lacks_modules: Mutex::default(),
         }
     }
 
@@ -184,17 +185,29 @@ impl<'a> MoveSurvey<'a> {
         // A complete sample shows whether any member is in a group.
         let is_partial = !request.sample.is_empty() && request.population > FULL_SAMPLE_MAX;
         let read_origins = async {
-            let with_modules = self.find_modules().await;
-            let children = self.find_children(&origins, &with_modules).await;
-            (with_modules, children)
+            let modules = self.find_modules().await;
+            let children = self.find_children(&origins, &modules.by_device).await;
+            (modules, children)
         };
-        let (_, (with_modules, children), unknown, unmapped, groups, members) = tokio::join!(
+        // A partial sample can take all the time, so the check of the groups cannot wait for it.
+        let check_groups = async {
+            let (groups, counts) = self.read_and_count_groups(&destinations).await;
+            let mut pointings = self.likely_pointings(&groups, &counts);
+            let all = pointings.clone();
+            // A group with several destinations gets no command.
+            let is_same =
+                |a: &Pointing<'_>, b: &Pointing<'_>| a.scope.no == b.scope.no && a.group.name == b.group.name;
+            pointings.retain(|pointing| all.iter().filter(|other| is_same(pointing, other)).count() == 1);
+            let losses = self.check_groups(&pointings, &counts, GroupLosses::default()).await;
+            (groups, counts, losses)
+        };
+        let (_, (modules, children), unknown, unmapped, groups, members) = tokio::join!(
             biased;
             join_all(probed.iter().map(|hub| self.probe(hub))),
             read_origins,
             self.count_unknown(&origins),
             self.count_unmapped(&destinations),
-            OptionFuture::from(is_partial.then(|| self.read_groups(&destinations))),
+            OptionFuture::from(is_partial.then_some(check_groups)),
             join_all(sample.map(|member| self.read_member(member))),
         );
         if let Some(hub) = destinations.iter().chain(&origins).nth(PROBES_MAX) {
@@ -203,42 +216,31 @@ impl<'a> MoveSurvey<'a> {
                 &QueryError::permanent("a plan probes 16 hubs"),
             );
         }
-        let mut members = Vec::from_iter(members.into_iter().flatten());
-        let lacks_modules = *self.lacks_modules.lock();
-        if lacks_modules && request.evacuated.is_empty() {
-            self.holds.set_unsampled((request.migration != 0).then_some(MigrationNo(request.migration)));
-        }
-        for member in &mut members {
-            member.hop.belongings.has_modules = with_modules.contains(member.device.as_str());
-            self.add_hub_facts(&mut member.hop, Some(member.origin), member.destination);
-            let revoked =
-                if member.may_escape_revocation() { RiskKind::Revoked.into() } else { RiskKinds::NONE };
-            let is_complete = !member.has_gap && !lacks_modules && member.dps_error.is_none();
-            self.holds.set_sampled(
-                &member.device,
-                member.destination.no,
-                member.losses() | revoked,
-                is_complete,
-            );
-        }
+        let members = self.complete_hops(members, &modules);
         if request.is_origin_lost {
             self.gaps.lock().retain(|facts, _| origins.iter().all(|hub| *facts != twins::devices_at(hub)));
         }
         let enrollments = self.summarize(&members);
-        let groups = match groups {
+        let (groups, group_counts, checked) = match groups {
             None if members.iter().any(|member| member.hop.enrollment.is_group) => {
-                self.read_groups(&destinations).await
+                let (groups, counts) = self.read_and_count_groups(&destinations).await;
+                (groups, counts, GroupLosses::default())
             }
             groups => groups.unwrap_or_default(),
         };
-        let advice = self.advise_on_groups(&groups, &members).await;
-        let unsampled = [
+        let (pointings, group_advice) = self.advise_on_groups(&groups, &group_counts, &members);
+        let of_groups = self.check_groups(&pointings, &group_counts, checked).await;
+        let counts = [
             (RiskKind::LeftBehind, left_behind),
             (RiskKind::TwinOverwritten, unmapped),
             (RiskKind::Unmapped, unknown),
         ];
         let mut risks = self.dps_risks(&members);
-        risks.extend(self.list_risks(&members, &enrollments, unsampled, advice));
+        risks.extend(self.list_risks(
+            &members,
+            &enrollments,
+            Unsampled { counts, modules, group_advice, of_groups },
+        ));
         let named = |is_wanted: fn(Health) -> bool| {
             origins.iter().filter(|hub| is_wanted(self.health(hub))).map(|hub| hub.name.to_string()).collect()
         };
@@ -253,6 +255,16 @@ impl<'a> MoveSurvey<'a> {
                 && !members.iter().any(Member::may_escape_revocation),
             without_keys: members.iter().filter(|member| member.lacks_keys).count() as u32,
         }
+    }
+
+    /// Adds what a member's own reads do not show.
+    fn complete_hops<'s>(&self, members: Vec<Option<Member<'s>>>, modules: &SeenModules) -> Vec<Member<'s>> {
+        let mut members = Vec::from_iter(members.into_iter().flatten());
+        for member in &mut members {
+            member.hop.belongings.has_modules = modules.by_device.contains_key(member.device.as_str());
+            self.add_hub_facts(&mut member.hop, Some(member.origin), member.destination);
+        }
+        members
     }
 
     /// Returns `None` if the directory no longer has the device or its hubs.
@@ -281,7 +293,7 @@ impl<'a> MoveSurvey<'a> {
         let mut member = self.sampled_member(sampled)?;
         // DPS has the smallest budget, so the hubs do not wait for it.
         let (in_dps, mut at_origin, at_destination) = tokio::join!(
-            self.in_time(self.read_dps(&member)),
+            self.until(self.dps_deadline, self.read_dps(&member)),
             self.read_twin(member.origin, &member.device),
             self.read_twin(member.destination, &member.device),
         );
@@ -340,134 +352,16 @@ impl<'a> MoveSurvey<'a> {
         hop.deletes_record = is_lost_source || self.hub_health.is_lost(&self.snapshot, origin, migration);
     }
 
-    /// Returns the risks of the move, followed by the facts that could not be checked.
-    fn list_risks(
-        &self,
-        members: &[Member<'_>],
-        enrollments: &v1::PlannedEnrollments,
-        unsampled: [(RiskKind, Affected); 3],
-        group_advice: Option<Risk>,
-    ) -> Vec<Risk> {
-        let mut affected = self.tally(members, enrollments.read);
-        for (kind, devices) in unsampled.into_iter().filter(|(_, found)| found.devices > 0) {
-            affected.entry(kind).or_insert(devices);
-        }
-        if let Some(down) = affected.get_mut(&RiskKind::DestinationDown) {
-            self.find_spent_destinations(down);
-        }
-        for (kind, devices) in &mut affected {
-            let hubs =
-                if *kind == RiskKind::TwinOverwritten { &devices.destinations } else { &devices.origins };
-            devices.save_command = az::save_twins(hubs.first().map_or("HUB_NAME", HubName::as_str));
-        }
-        let mut risks = Vec::from_iter(affected.into_iter().map(|(kind, devices)| devices.into_risk(kind)));
-        match (group_advice, risks.iter_mut().find(|risk| risk.kind == RiskKind::OfGroup)) {
-            (Some(advice), Some(risk)) => {
-                *risk = Risk {
-                    devices: risk.devices,
-                    found: risk.found,
-                    examples: risk.examples.clone(),
-                    ..advice
-                }
-            }
-            (advice, _) => risks.extend(advice),
-        }
-        if enrollments.messages > 0 {
-            let text = format!(
-                "about {} would stay on the old hub; let the devices receive them first",
-                counted(enrollments.messages, "queued message")
-            );
-            match risks.iter_mut().find(|risk| risk.kind == RiskKind::QueuedMessages) {
-                Some(risk) => risk.text = format!("{text}; {}", risk.text),
-                None => risks.push(Risk::new(RiskKind::QueuedMessages, text)),
-            }
-        }
-        // Berth checks any other member later, but it cannot hold a group that was pointed on the strength of this plan.
-        let has_command = risks.iter().any(|risk| !risk.commands.is_empty());
-        if *self.lacks_modules.lock() && has_command && self.request.evacuated.is_empty() {
-            let text = "the hub has not answered a query in time, so Berth has not checked the group for modules; plan again in a few seconds";
-            risks.push(Risk { accept: RiskKind::NotChecked.into(), ..Risk::new(RiskKind::NotChecked, text) });
-        }
-        for (facts, cause) in self.gaps.lock().iter() {
-            // The budget sets the size of a sample. Only an empty sample shows a fault.
-            let is_sized = cause.cause == FailureCause::Overloaded
-                && enrollments.read > 0
-                && (self.request.is_origin_lost || self.silent_hubs.lock().is_empty());
-            let kind = if is_sized { RiskKind::Assumption } else { RiskKind::NotChecked };
-            risks.push(Risk::new(kind, format!("Berth could not check {facts}: {}", cause.problem)));
-        }
-        risks
-    }
-
-    fn find_spent_destinations(&self, down: &mut Affected) {
-        let hubs = down.destinations.iter().filter_map(|name| self.hub(name.as_str()));
-        let spent = hubs.filter(|hub| self.health(hub) == Health::OutOfMessages);
-        down.out_of_messages = spent.map(|hub| hub.name.clone()).collect();
-    }
-
-    /// Groups the hops by risk. `read` is the number of members that were read in DPS.
-    fn tally(&self, members: &[Member<'_>], read: u32) -> BTreeMap<RiskKind, Affected> {
-        let population = self.request.population;
-        let is_complete = population > 0 && u64::from(read) == population;
-        let mut by_kind = BTreeMap::<RiskKind, Affected>::new();
-        for pair in &self.request.pairs {
-            let Some(destination) = self.hub(&pair.to) else { continue };
-            let origin = self.hub(&pair.from);
-            let mut hop = Hop::default();
-            self.add_hub_facts(&mut hop, origin, destination);
-            for kind in hop.risks() {
-                // If the sample has every member, the members' own hops give the other risks.
-                if is_complete && kind != RiskKind::DestinationDown {
-                    continue;
-                }
-                let affected = by_kind.entry(kind).or_default();
-                affected.devices += pair.devices;
-                affected.origins.extend(origin.map(|hub| hub.name.clone()));
-                affected.destinations.insert(destination.name.clone());
-            }
-        }
-        for member in members {
-            for kind in member.hop.risks() {
-                let affected = by_kind.entry(kind).or_default();
-                affected.found += 1;
-                affected.is_loss |= member.losses().has(kind);
-                affected.sample_size = if FROM_DPS.contains(&kind) { read as usize } else { members.len() };
-                let estimate = Affected::extrapolate(affected.found.into(), affected.sample_size, population);
-                affected.devices = affected.devices.max(estimate.min(population));
-                affected.examples.push(member.device.clone());
-                affected.origins.insert(member.origin.name.clone());
-                affected.destinations.insert(member.destination.name.clone());
-            }
-        }
-        by_kind
-    }
-
-    fn summarize(&self, members: &[Member<'_>]) -> v1::PlannedEnrollments {
-        let population = self.request.population;
-        let errors = Vec::from_iter(members.iter().filter_map(|member| member.dps_error.as_ref()));
-        if let Some(first) = errors.iter().min_by_key(|error| error.cause == FailureCause::Overloaded) {
-            self.note_gap(
-                format!(
-                    "{} of {} for lost twins",
-                    errors.len(),
-                    counted(members.len() as u64, "sampled enrollment")
-                ),
-                first,
-            );
-        }
-        let queued = Vec::from_iter(members.iter().filter_map(|member| member.messages));
-        let messages = queued.iter().fold(0, |sum: u64, messages| sum.saturating_add(*messages));
-        v1::PlannedEnrollments {
-            members: population,
-            read: (members.len() - errors.len()) as u32,
-            trouble: errors.first().map(|error| error.problem.clone()).unwrap_or_default(),
-            hubs_read: queued.len() as u32,
-            messages: Affected::extrapolate(messages, queued.len(), population),
-        }
-    }
-
     async fn in_time<T>(&self, read: impl Future<Output = QueryResult<T>>) -> QueryResult<T> {
-        self.term.clock.timeout_at(self.deadline, read).await.map_err(|_| self.out_of_time())?
+        self.until(self.deadline, read).await
+    }
+
+    async fn until<T>(
+        &self,
+        deadline: Instant,
+        read: impl Future<Output = QueryResult<T>>,
+    ) -> QueryResult<T> {
+        self.term.clock.timeout_at(deadline, read).await.map_err(|_| self.out_of_time())?
     }
 
     fn out_of_time(&self) -> QueryError {
@@ -477,7 +371,10 @@ impl<'a> MoveSurvey<'a> {
 
     /// A search for groups gets half of the time.
     fn group_search(&self) -> GroupSearch {
-        GroupSearch { read_since: self.started_at, deadline: self.deadline - self.time_limit / 2 }
+        GroupSearch {
+            read_since: self.started_at,
+            deadline: self.dps_deadline - self.time_limit.min(TIME_LIMIT) / 2,
+        }
     }
 
     fn note_gap(&self, facts: String, cause: &QueryError) {

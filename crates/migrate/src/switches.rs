@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use berth_core::migration::{Migration, accept_command};
+use berth_core::migration::Migration;
 use berth_core::risk::{Risk, RiskKinds};
 use berth_core::{HubNo, MigrationNo, Revision};
 use berth_proto::{internal as peer, v1};
@@ -44,7 +44,9 @@ impl Switches {
         let checks = self.checks.lock();
         let check =
             checks.get(&migration.head.no).filter(|check| check.revision == migration.last_revision())?;
-        check.obstacle.clone()?
+        let mut risk = check.obstacle.clone()??;
+        risk.text += &format!("; to switch it anyway, run {}", migration.accept_advice(risk.accept));
+        Some(risk)
     }
 }
 
@@ -70,10 +72,7 @@ impl Moves {
         check.obstacle.take_if(|obstacle| obstacle.is_none());
         let moves = Arc::clone(self);
         term.spawn("switch-check", async move {
-            let obstacle = moves.switch_obstacle(no, RiskKinds::NONE).await.map(|mut risk| {
-                risk.text += &format!("; to switch it anyway, run `{}`", accept_command(no, risk.accept));
-                risk
-            });
+            let obstacle = moves.switch_obstacle(no, RiskKinds::NONE).await;
             if let Some(check) = moves.switches.checks.lock().get_mut(&no)
                 && check.revision == revision
             {

@@ -5,9 +5,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use berth_core::member_check::{Hindrance, LOCKED_OUT, MoveState};
-use berth_core::migration::{Migration, Mode, Phase, accept_command};
+use berth_core::migration::{Migration, Mode, Phase};
 use berth_core::risk::{Risk, RiskKind, RiskKinds};
-use berth_core::{Backoff, DeviceId, MigrationNo};
+use berth_core::{DeviceId, MigrationNo};
 use berth_reconcile::missing_dps_reason;
 use berth_store::machine::Snapshot;
 use parking_lot::Mutex;
@@ -21,8 +21,6 @@ const SAMPLE_SIZE: u64 = 1_000;
 /// A sample is reused for this multiple of the time that it took, so a large migration costs the leader little.
 const REUSE_FACTOR: u32 = 50;
 const GAUGE_INTERVAL: Duration = Duration::from_secs(5);
-/// DPS bills each repeat of a plan.
-const REPEAT_DELAYS: Backoff = Backoff::new(GAUGE_INTERVAL, Duration::from_mins(2));
 
 #[derive(Default)]
 pub struct Verdict {
@@ -47,7 +45,7 @@ impl Moves {
             blocker = self.group_blocker(snapshot, migration).await;
         }
         blocker = blocker
-            .or_else(|| self.consent_blocker(snapshot, no, &held))
+            .or_else(|| self.consent_blocker(snapshot, migration, &held))
             .or_else(|| self.canaries.blocker(snapshot, migration));
         if blocker.is_none() && is_running {
             blocker = self.most_members(snapshot, migration).await;
@@ -58,54 +56,41 @@ impl Moves {
     /// Names the groups that a migration waits for, without a command that is withheld.
     pub async fn group_blocker(&self, snapshot: &Snapshot, migration: &Migration) -> Option<Risk> {
         let mut blocker = self.groups.blocker(snapshot.topology(), migration).await?;
-        let held = self.holds.of(migration.head.no);
         if let Some(withheld) = self.withheld(migration.head.no) {
-            blocker.text = format!("{}; {withheld}", blocker.text);
+            blocker.text = format!("{}; {}", blocker.text, withheld.text);
             blocker.commands.clear();
-            blocker.accept = held.withholding.keys().copied().collect();
-            if blocker.accept.is_empty() {
-                blocker.accept = RiskKind::NotChecked.into();
-            }
+            blocker.accept = withheld.accept;
         }
         Some(blocker)
     }
 
-    /// Keeps the gauge of blocked migrations current, and repeats the plans that a group's command needs. Never returns.
+    /// Keeps the gauge of blocked migrations current. Never returns.
     pub async fn count_blocked(&self) {
         let term = &self.leader.term;
-        let mut repeats = BTreeMap::new();
         loop {
             term.clock.idle(GAUGE_INTERVAL).await;
             let snapshot = term.directory.newest();
             self.holds.forget_ended(&snapshot);
-            repeats.retain(|no, _| snapshot.migrations().open().any(|migration| migration.head.no == *no));
             let mut blocked = 0;
             for migration in snapshot.migrations().open() {
-                let held = self.holds.of(migration.head.no);
-                let (due, delays) =
-                    repeats.entry(migration.head.no).or_insert((Duration::ZERO, REPEAT_DELAYS));
-                if (held.is_unsampled || !held.unchecked.is_empty())
-                    && term.clock.monotonic() >= *due
-                    && self.group_blocker(&snapshot, migration).await.is_some()
-                {
-                    if held.is_unsampled {
-                        self.resample(&snapshot, migration).await;
-                    } else {
-                        self.recheck(&snapshot, migration, &held.unchecked).await;
-                    }
-                    *due = term.clock.monotonic() + delays.next_delay();
-                }
                 blocked += u64::from(self.verdict(&snapshot, migration).await.blocker.is_some());
             }
             *self.blocked_count.lock() = blocked;
         }
     }
 
-    fn consent_blocker(&self, snapshot: &Snapshot, no: MigrationNo, held: &HeldMembers) -> Option<Risk> {
+    fn consent_blocker(
+        &self,
+        snapshot: &Snapshot,
+        migration: &Migration,
+        held: &HeldMembers,
+    ) -> Option<Risk> {
         let (kind, first) = held.by_kind.first_key_value()?;
         let accept = RiskKinds::from_iter(held.by_kind.keys().copied());
-        let mut text =
-            format!("Berth holds members whose risks are not accepted: {}", describe(&held.by_kind));
+        let mut text = format!(
+            "Berth holds members whose risks are not accepted: {}",
+            describe(&held.by_kind, "member")
+        );
         // The kind alone does not say which read has failed.
         if let Some(device) =
             held.by_kind.get(&RiskKind::NotChecked).and_then(|unread| unread.examples.first())
@@ -118,7 +103,7 @@ impl Moves {
             text +=
                 "; a group that is pointed at the destination moves its members anyway when they register";
         }
-        text += &format!("; remove the causes, or run `{}`", accept_command(no, accept));
+        text += &format!("; remove the causes, or run {}", migration.accept_advice(accept));
         Some(Risk {
             devices: first.devices,
             examples: first.examples.clone(),

@@ -111,7 +111,7 @@ pub use outcome::{
     overloaded_error,
 };
 pub use probes::connections::ConnectionChecks;
-pub use probes::hub_health::{HubHealth, MemberReading};
+pub use probes::hub_health::{DeviceModules, HubHealth, MODULES_QUERY, MemberReading, modules_in};
 pub use probes::outages::Outages;
 pub use reconciler::Reconciler;
 pub use reconciler::follower::exhausted_scope_hint;

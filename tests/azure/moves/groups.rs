@@ -1,5 +1,6 @@
 //! Moves of enrollment groups that do not use the allocation hook.
 
+mod losses;
 pub mod pointing;
 mod split;
 

@@ -177,7 +177,9 @@ fn status_change_in_a_scope_warns_that_azure_prevails() {
     let warning = "to revoke a device, run `berth device revoke ID";
     bed.berth(&split_args("device assign d0 --status disabled --mapping-only")).assert_exit(0, &[warning]);
     let file = bed.file("stolen.csv", "device_id,status\nd1,disabled\n");
-    assert!(bed.json(&["import", &file])["warnings"].to_string().contains(warning));
+    assert!(
+        bed.json(&["import", &file, "--accept=STATUS_IN_SCOPE"])["warnings"].to_string().contains(warning)
+    );
     for line in ["device assign d2 --status disabled", "device assign d0 --label ring=1"] {
         assert_eq!(bed.json(&split_args(line))["azure_warning"], Value::Null, "{line}");
     }

@@ -5,7 +5,7 @@ use std::fmt;
 
 use super::{KnownHub, MoveDirection, MoveState};
 use crate::hop::Health;
-use crate::migration::accept_command;
+use crate::migration::{Migration, accept_command};
 use crate::risk::{RiskKind, RiskKinds};
 use crate::{HubName, MigrationNo};
 
@@ -17,15 +17,17 @@ pub struct Hindrance {
     pub summary: Cow<'static, str>,
     /// The error of the failed call, with Azure's status and text.
     detail: Option<Box<str>>,
+    /// The detail ends with the command that accepts a risk.
+    advises_consent: bool,
 }
 
 impl Hindrance {
     pub const fn new(kind: &'static str, summary: &'static str) -> Self {
-        Self { kind, summary: Cow::Borrowed(summary), detail: None }
+        Self { kind, summary: Cow::Borrowed(summary), detail: None, advises_consent: false }
     }
 
     pub fn worded(kind: &'static str, summary: String) -> Self {
-        Self { kind, summary: Cow::Owned(summary), detail: None }
+        Self { kind, summary: Cow::Owned(summary), detail: None, advises_consent: false }
     }
 
     /// Returns true if a member can get past this kind of hindrance without an operator.
@@ -53,7 +55,19 @@ impl Hindrance {
 
     #[must_use]
     pub fn because(self, detail: &str) -> Self {
-        Self { detail: Some(detail.into()), ..self }
+        Self { detail: Some(detail.into()), advises_consent: false, ..self }
+    }
+
+    /// Completes the advice for the migration's present phase. A reason can be older than a pause.
+    #[must_use]
+    pub fn in_phase_of(self, migration: &Migration) -> Self {
+        match &self.detail {
+            Some(detail) if self.advises_consent => {
+                let detail = format!("{detail}{}", migration.pause_caveat());
+                self.because(&detail)
+            }
+            _ => self,
+        }
     }
 }
 
@@ -168,7 +182,7 @@ pub(super) fn with_failure(reason: Hindrance, unread: Option<&Hindrance>) -> Hin
 pub(super) fn until_accepted(reason: Hindrance, no: MigrationNo, kinds: RiskKinds) -> Hindrance {
     let mut detail = reason.detail.as_ref().map(|detail| format!("{detail}; ")).unwrap_or_default();
     detail += &format!("it waits until that changes, or until you run `{}`", accept_command(no, kinds));
-    reason.because(&detail)
+    Hindrance { advises_consent: true, ..reason.because(&detail) }
 }
 
 pub(super) fn destination_down(hub: &KnownHub) -> Hindrance {

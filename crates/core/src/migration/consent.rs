@@ -23,6 +23,15 @@ impl Migration {
         Some(if self.is_urgent_rollback() { unaccepted - RiskKinds::DELAYS } else { unaccepted })
     }
 
+    /// Quotes the command that makes this open migration accept `kinds`, and says if it would end a pause.
+    pub fn accept_advice(&self, kinds: RiskKinds) -> String {
+        format!("`{}`{}", accept_command(self.head.no, kinds), self.pause_caveat())
+    }
+
+    pub(crate) fn pause_caveat(&self) -> &'static str {
+        if self.head.phase == Phase::Paused { ", which also ends the pause" } else { "" }
+    }
+
     /// Returns true during a rollback that has `--now`, or that an abort rule has started. Its target may be broken.
     fn is_urgent_rollback(&self) -> bool {
         if self.head.phase != Phase::RollingBack {
@@ -56,7 +65,7 @@ impl Migration {
     }
 }
 
-/// Returns the command that makes an open migration accept `kinds`.
-pub fn accept_command(no: MigrationNo, kinds: RiskKinds) -> String {
+/// See [`Migration::accept_advice`].
+pub(crate) fn accept_command(no: MigrationNo, kinds: RiskKinds) -> String {
     format!("berth migrate resume {no} --accept {kinds}")
 }

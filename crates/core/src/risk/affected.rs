@@ -1,6 +1,6 @@
 //! Counts the devices that share a risk of their hops, and words that risk.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::{Risk, RiskKind, Severity};
 use crate::hop::Health;
@@ -8,6 +8,7 @@ use crate::plan::PLAN_SAMPLES_MAX;
 use crate::{DeviceId, HubName, counted};
 
 const HUBS_NAMED_MAX: usize = 16;
+const MODULES_NAMED_MAX: usize = 20;
 
 #[derive(Debug, Clone, Default)]
 pub struct Affected {
@@ -21,6 +22,8 @@ pub struct Affected {
     pub destinations: BTreeSet<HubName>,
     /// The destinations that have spent their daily messages.
     pub out_of_messages: BTreeSet<HubName>,
+    /// Each module ID that Berth has read, with the number of its devices.
+    pub modules: BTreeMap<String, u64>,
     /// Replaces the general sentence of the risk.
     pub advice: Option<String>,
     /// The command that saves the twins at risk.
@@ -36,6 +39,23 @@ impl Affected {
         if self.examples.len() < PLAN_SAMPLES_MAX {
             self.examples.extend(DeviceId::parse(device));
         }
+    }
+
+    /// Counts the modules of one device.
+    pub fn add_modules<'m>(&mut self, ids: impl IntoIterator<Item = &'m String>) {
+        ids.into_iter().for_each(|id| *self.modules.entry(id.clone()).or_default() += 1);
+    }
+
+    /// Names the modules, the most frequent first. A fleet that must accept its agent's module would otherwise miss a rare one.
+    pub fn describe_modules(&self) -> Option<String> {
+        let mut modules = Vec::from_iter(&self.modules);
+        modules.sort_by_key(|(_, devices)| std::cmp::Reverse(**devices));
+        let named = modules.iter().take(MODULES_NAMED_MAX);
+        let mut parts =
+            Vec::from_iter(named.map(|(id, devices)| format!("`{id}` on {}", counted(**devices, "device"))));
+        let more = modules.len() - parts.len();
+        parts.extend((more > 0).then(|| format!("and {more} more")));
+        (!parts.is_empty()).then(|| parts.join(", "))
     }
 
     /// Scales a count from a sample to the population, rounding to the nearest integer.
@@ -135,7 +155,8 @@ impl Affected {
                 if self.devices == 1 { "identity" } else { "identities" }
             ),
             RiskKind::Modules => format!(
-                "module identities and module twins do not move; save them first, and create them again at {destinations} after the move"
+                "module identities and module twins do not move{}; save them first, and create them again at {destinations} after the move",
+                self.describe_modules().map(|modules| format!(": {modules}")).unwrap_or_default()
             ),
             RiskKind::QueuedMessages => "some of those devices are disconnected, so pause their senders".to_owned(),
             RiskKind::LeftBehind => format!(

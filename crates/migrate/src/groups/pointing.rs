@@ -99,7 +99,7 @@ impl<'a> Pointer<'a> {
         let name = &self.group.name;
         let mut cautions = Vec::new();
         if !self.group.initial_twin.is_empty() {
-            cautions.push(format!("version 0.25 of az's IoT extension damages the initial twin of `{name}`, so update the extension, or repeat the twin with --initial-twin-tags and --initial-twin-properties"));
+            cautions.push(format!("before version 1.0, az's IoT extension can damage the initial twin of `{name}`, so update the extension, or repeat the twin with --initial-twin-tags and --initial-twin-properties"));
         }
         if !self.group.newer_fields.is_empty() {
             cautions.push(format!(

@@ -1,27 +1,26 @@
 //! Remembers the members that wait for consent, so that the migration's status can name them.
 //!
-//! A plan's findings count too. A group's command could otherwise be printed before the leader has checked those members.
+//! The findings of a migration's own surveys count too. A group's command also moves devices that no worker has checked.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use berth_core::member_check::{HOLD_PATIENCE, Hold, MoveState};
-use berth_core::migration::{Migration, accept_command};
+use berth_core::migration::Migration;
 use berth_core::reconcile::DPS_LAG_MS;
-use berth_core::risk::{Affected, RiskKind, RiskKinds};
-use berth_core::{DeviceId, Epoch, HubNo, MigrationNo, Status, counted};
-use berth_reconcile::Term;
+use berth_core::risk::{Affected, Risk, RiskKind, RiskKinds};
+use berth_core::{DeviceId, Epoch, MigrationNo, Status, counted};
+use berth_reconcile::{HubHealth, Term};
 use berth_store::machine::Snapshot;
 use parking_lot::Mutex;
+use tokio::sync::Notify;
 
+use super::surveys::{Progress, SurveyOrder, SurveyResult, Surveys};
 use crate::members::PendingMember;
 
 /// Further members are held too, but the status does not count them.
 const HOLDS_MAX: usize = 100_000;
-const SAMPLED_MAX: usize = 1_000;
-/// One lasting finding withholds a command, so reading more members again would not show it sooner.
-const UNCHECKED_MAX: usize = 10;
 /// The holds of a migration are counted at most this often.
 const SUMMARY_TTL: Duration = Duration::from_millis(500);
 /// The number of holds that are counted on each call.
@@ -29,18 +28,17 @@ const UNCACHED_MAX: usize = 100;
 
 pub struct Holds {
     term: Arc<Term>,
+    health: HubHealth,
     state: Mutex<State>,
+    has_orders: Notify,
 }
 
 #[derive(Default)]
 struct State {
     checked: BTreeMap<MigrationNo, BTreeMap<DeviceId, Entry>>,
-    /// The devices in which a plan has found a risk, each with its destination. A check replaces the entry.
-    sampled: BTreeMap<DeviceId, (HubNo, RiskKinds)>,
-    /// The migrations whose plan only an earlier leader has seen, or has missed the modules.
-    unsampled: BTreeSet<MigrationNo>,
-    /// The plan of a future migration has missed the modules. Any later migration may be that one.
-    has_incomplete_plan: bool,
+    surveys: BTreeMap<MigrationNo, Surveys>,
+    /// The surveys that have yet to start.
+    orders: Vec<SurveyOrder>,
     /// Each with its monotonic time.
     summaries: BTreeMap<MigrationNo, (Duration, Arc<HeldMembers>)>,
 }
@@ -59,21 +57,15 @@ pub struct HeldMembers {
     pub by_kind: BTreeMap<RiskKind, Affected>,
     /// The number of members whose hold has outlasted a late answer from Azure, including the revoked ones.
     pub lasting: u64,
-    /// The risks, also of members that are not checked yet, that keep Berth from printing a group's command.
-    pub withholding: BTreeMap<RiskKind, Affected>,
+    /// The risks, also of devices that no worker has checked, that keep Berth from printing a group's command.
+    withholding: BTreeMap<RiskKind, Affected>,
     /// One of `by_kind` enrolls through a group.
     pub has_group_member: bool,
-    /// Some of the members that withhold it only because of a plan's finding.
-    pub unchecked: Vec<DeviceId>,
-    /// This leader has yet to repeat the migration's plan.
-    pub is_unsampled: bool,
 }
 
 impl Holds {
-    pub fn new(term: Arc<Term>) -> Self {
-        let unsampled =
-            term.directory.newest().migrations().open().map(|migration| migration.head.no).collect();
-        Self { term, state: Mutex::new(State { unsampled, ..State::default() }) }
+    pub fn new(term: Arc<Term>, health: HubHealth) -> Self {
+        Self { term, health, state: Mutex::default(), has_orders: Notify::new() }
     }
 
     /// Records the end of a member's check.
@@ -81,7 +73,9 @@ impl Holds {
         let PendingMember { device, epoch, .. } = member;
         let since = self.term.clock.monotonic().saturating_sub(self.age(member));
         let mut state = self.state.lock();
-        state.sampled.remove(device);
+        if let Some(surveys) = state.surveys.get_mut(&member.state.migration) {
+            surveys.forget_sampled(device);
+        }
         let is_full = state.checked.values().map(BTreeMap::len).sum::<usize>() >= HOLDS_MAX;
         let entries = state.checked.entry(member.state.migration).or_default();
         let is_known = entries.remove(device).is_some();
@@ -101,40 +95,70 @@ impl Holds {
         since.map_or(Duration::ZERO, |since| self.term.clock.monotonic().saturating_sub(since))
     }
 
-    /// Records the risks that a plan has found in a device on its way to `destination`.
-    ///
-    /// Unless its reads are complete, the earlier risks stay. An outage of the source would otherwise release a command.
-    pub fn set_sampled(
-        &self,
-        device: &DeviceId,
-        destination: HubNo,
-        mut kinds: RiskKinds,
-        is_complete: bool,
-    ) {
-        let sampled = &mut self.state.lock().sampled;
-        if let Some((hub, earlier)) = sampled.remove(device)
-            && hub == destination
-            && !is_complete
-        {
-            kinds |= earlier;
-        }
-        if !kinds.is_empty() {
-            if sampled.len() >= SAMPLED_MAX {
-                sampled.pop_first();
+    /// Says why Berth prints no command for a migration's groups, unless nothing withholds it. This also starts a survey if
+    /// one is due, so only a migration that waits for a group pays for any.
+    pub fn withheld(&self, migration: &Migration) -> Option<Risk> {
+        let guarded = migration.guarded().filter(|kinds| !(*kinds & RiskKinds::WITHHOLDING).is_empty())?;
+        let progress = self.order_survey(migration, guarded);
+        let held = self.of(migration.head.no);
+        let accept = RiskKinds::from_iter(held.withholding.keys().copied());
+        let unchecked = RiskKind::NotChecked.into();
+        let (accept, text) = match progress {
+            _ if !accept.is_empty() => {
+                // Accepting that kind also ends the hold on messages, so further ones would be lost.
+                let first = match accept.has(RiskKind::QueuedMessages) {
+                    true => "first pause the messages to its sleeping devices; then ",
+                    false => "",
+                };
+                let text = format!(
+                    "Berth withholds the command, because a pointed group would also move devices that have {}; {first}remove \
+                     the causes, or run {}",
+                    describe(&held.withholding, "device"),
+                    migration.accept_advice(accept)
+                );
+                (accept, text)
             }
-            sampled.insert(device.clone(), (destination, kinds));
+            Progress::Pending => {
+                let text = "the leader shows the command after a check of the group's devices, usually within a minute";
+                (guarded & unchecked, text.to_owned())
+            }
+            Progress::Failed(failure) if guarded.has(RiskKind::NotChecked) => {
+                let advice = migration.accept_advice(unchecked);
+                (
+                    unchecked,
+                    format!("{failure}; it shows the command once it has; to skip that, run {advice}"),
+                )
+            }
+            _ => return None,
+        };
+        Some(Risk { accept, ..Risk::new(RiskKind::OfGroup, text) })
+    }
+
+    fn order_survey(&self, migration: &Migration, guarded: RiskKinds) -> Progress {
+        let (no, is_rollback) = (migration.head.no, migration.head.phase.is_undone());
+        let state = &mut *self.state.lock();
+        state.surveys.retain(|other, surveys| *other != no || surveys.is_rollback == is_rollback);
+        let surveys = state.surveys.entry(no).or_insert_with(|| Surveys::new(is_rollback, guarded));
+        surveys.set_guarded(guarded);
+        if let Some(order) = surveys.order(no, self.term.clock.monotonic()) {
+            state.orders.push(order);
+            self.has_orders.notify_one();
         }
+        surveys.progress.clone()
     }
 
-    /// Notes that a plan has missed the modules. `no` is `None` if its migration does not exist yet.
-    pub fn set_unsampled(&self, no: Option<MigrationNo>) {
+    pub async fn due_surveys(&self) -> Vec<SurveyOrder> {
+        self.has_orders.notified().await;
+        std::mem::take(&mut self.state.lock().orders)
+    }
+
+    pub fn end_survey(&self, order: &SurveyOrder, result: Option<SurveyResult>) {
         let mut state = self.state.lock();
-        state.unsampled.extend(no);
-        state.has_incomplete_plan |= no.is_none();
-    }
-
-    pub fn set_resampled(&self, no: MigrationNo) {
-        self.state.lock().unsampled.remove(&no);
+        // A cached summary would lack the new findings, and release the command.
+        state.summaries.remove(&order.no);
+        if let Some(surveys) = state.surveys.get_mut(&order.no) {
+            surveys.add(order, result, self.term.clock.monotonic());
+        }
     }
 
     /// Drops the entries of the migrations that have ended.
@@ -144,6 +168,7 @@ impl Holds {
         };
         let mut state = self.state.lock();
         state.checked.retain(|no, _| is_open(no));
+        state.surveys.retain(|no, _| is_open(no));
         state.summaries.retain(|no, _| is_open(no));
     }
 
@@ -152,9 +177,6 @@ impl Holds {
         let Some(migration) = snapshot.migrations().get(no) else { return Arc::default() };
         let now = self.term.clock.monotonic();
         let mut state = self.state.lock();
-        if state.has_incomplete_plan && !state.summaries.contains_key(&no) {
-            state.unsampled.insert(no);
-        }
         let is_large = state.checked.get(&no).is_some_and(|entries| entries.len() > UNCACHED_MAX);
         if let Some((at, held)) = state.summaries.get(&no)
             && is_large
@@ -162,20 +184,23 @@ impl Holds {
         {
             return Arc::clone(held);
         }
-        let held = Arc::new(state.summarize(&snapshot, migration, now));
+        let held = Arc::new(state.summarize(&snapshot, &self.health, migration, now));
         state.summaries.insert(no, (now, Arc::clone(&held)));
         held
     }
 }
 
 impl State {
-    fn summarize(&mut self, snapshot: &Snapshot, migration: &Migration, now: Duration) -> HeldMembers {
+    fn summarize(
+        &mut self,
+        snapshot: &Snapshot,
+        health: &HubHealth,
+        migration: &Migration,
+        now: Duration,
+    ) -> HeldMembers {
         let mut held = HeldMembers::default();
         let Some(guarded) = migration.guarded() else { return held };
         let no = migration.head.no;
-        held.is_unsampled = self.unsampled.contains(&no)
-            && guarded.has(RiskKind::NotChecked)
-            && !(guarded & RiskKinds::WITHHOLDING).is_empty();
         let entries = self.checked.entry(no).or_default();
         entries.retain(|device, entry| {
             let Ok(Some(mapping)) = snapshot.device(device) else { return false };
@@ -187,7 +212,8 @@ impl State {
             let state = MoveState::pending(snapshot.migrations(), &mapping);
             state.is_some_and(|state| state.migration == no && !state.is_retired)
         });
-        for (device, Entry { hold, since, .. }) in entries {
+        let mut withholding = BTreeMap::new();
+        for (device, Entry { hold, since, .. }) in &*entries {
             let age = now.saturating_sub(*since);
             if hold.is_brief && age < HOLD_PATIENCE {
                 continue;
@@ -196,59 +222,48 @@ impl State {
             // A device that has just moved can look as if it would overwrite its own twin.
             let is_lasting = age >= Duration::from_millis(DPS_LAG_MS);
             held.lasting += u64::from(is_lasting && (!kinds.is_empty() || hold.kinds.has(RiskKind::Revoked)));
-            add(&mut held.by_kind, kinds - RiskKind::Revoked.into(), device);
+            let modules =
+                if kinds.has(RiskKind::Modules) { health.module_ids(device) } else { BTreeSet::new() };
+            add(&mut held.by_kind, kinds - RiskKind::Revoked.into(), device, &modules);
             held.has_group_member |= hold.is_in_group && !(kinds & RiskKinds::LOSSES).is_empty();
             let escaping = if hold.is_in_group { RiskKinds::WITHHOLDING } else { RiskKinds::LOSSES };
-            add(&mut held.withholding, kinds & escaping, device);
+            add(&mut held.withholding, kinds & escaping, device, &modules);
+            withholding.insert(device, kinds & escaping);
         }
-        for (device, (destination, kinds)) in &self.sampled {
-            let Some(member) = snapshot.device(device).ok().flatten().and_then(|mapping| mapping.member)
-            else {
-                continue;
-            };
-            let arrival_hub = if migration.head.phase.is_undone() { member.source } else { member.target };
-            if member.migration == no && arrival_hub == *destination {
-                add(&mut held.withholding, *kinds & guarded, device);
-                if !(*kinds & guarded).is_empty() && held.unchecked.len() < UNCHECKED_MAX {
-                    held.unchecked.push(device.clone());
-                }
-            }
+        let surveys =
+            self.surveys.get(&no).filter(|surveys| surveys.is_rollback == migration.head.phase.is_undone());
+        for (device, finding) in surveys.iter().flat_map(|surveys| &surveys.findings) {
+            let kinds = (finding.kinds & guarded) - withholding.get(device).copied().unwrap_or_default();
+            add(&mut held.withholding, kinds, device, &finding.modules);
         }
         held
     }
 }
 
-fn add(by_kind: &mut BTreeMap<RiskKind, Affected>, kinds: RiskKinds, device: &DeviceId) {
-    kinds.iter().for_each(|kind| by_kind.entry(kind).or_default().add(device.as_str()));
-}
-
-impl HeldMembers {
-    /// Says why Berth prints no command for a group. Returns `None` if nothing withholds it.
-    pub fn withheld(&self, no: MigrationNo) -> Option<String> {
-        if self.withholding.is_empty() && self.is_unsampled {
-            let command = accept_command(no, RiskKind::NotChecked.into());
-            return Some(format!(
-                "the leader shows the command after a check of the members, usually in a few seconds; to skip that, run `{command}`"
-            ));
+fn add(
+    by_kind: &mut BTreeMap<RiskKind, Affected>,
+    kinds: RiskKinds,
+    device: &DeviceId,
+    modules: &BTreeSet<String>,
+) {
+    for kind in kinds.iter() {
+        let affected = by_kind.entry(kind).or_default();
+        affected.add(device.as_str());
+        if kind == RiskKind::Modules {
+            affected.add_modules(modules);
         }
-        (!self.withholding.is_empty()).then(|| {
-            format!(
-                "Berth withholds the command, because a pointed group would also move devices that have {}; remove the \
-                 causes, or run `{}`",
-                describe(&self.withholding),
-                accept_command(no, self.withholding.keys().copied().collect())
-            )
-        })
     }
 }
 
-/// Names each kind, with the number of its members and one of them.
-pub fn describe(by_kind: &BTreeMap<RiskKind, Affected>) -> String {
+/// Names each kind, with the number of its devices, one of them, and their modules. `noun` is the word for a device.
+pub fn describe(by_kind: &BTreeMap<RiskKind, Affected>, noun: &str) -> String {
     let parts = by_kind.iter().filter_map(|(kind, affected)| {
         let example = affected.examples.first()?;
+        let modules =
+            affected.describe_modules().map(|modules| format!(", with {modules}")).unwrap_or_default();
         Some(match affected.devices {
-            1 => format!("{} (`{example}`)", kind.name()),
-            devices => format!("{} ({}, such as `{example}`)", kind.name(), counted(devices, "member")),
+            1 => format!("{} (`{example}`{modules})", kind.name()),
+            devices => format!("{} ({}, such as `{example}`{modules})", kind.name(), counted(devices, noun)),
         })
     });
     Vec::from_iter(parts).join(", ")

@@ -10,6 +10,7 @@ use berth_reconcile::{GroupRow, id_hash};
 use futures_util::future::join_all;
 
 use super::group_counts::is_emptied;
+use super::group_losses::Pointing;
 use super::{Member, MoveSurvey};
 use crate::groups::counts::GroupCounts;
 use crate::groups::pointing::{Pointer, name_groups};
@@ -19,8 +20,11 @@ use crate::member::groups::needs_pointing;
 type Routes<'s> = BTreeMap<HubNo, (&'s Hub, Option<DeviceId>)>;
 
 impl MoveSurvey<'_> {
-    /// Returns the groups that do not name only the destination.
-    pub(super) async fn read_groups(&self, destinations: &[&Hub]) -> Vec<(&Scope, GroupRow)> {
+    /// Returns the groups that do not name only the destination. If there are any, it also counts their devices.
+    pub(super) async fn read_and_count_groups(
+        &self,
+        destinations: &[&Hub],
+    ) -> (Vec<(&Scope, GroupRow)>, GroupCounts) {
         let topology = self.snapshot.topology();
         let is_linked = |scope: &&Scope| {
             scope.has_dps() && destinations.iter().any(|hub| scope.linked_hubs.contains(&hub.no))
@@ -36,34 +40,33 @@ impl MoveSurvey<'_> {
                 .unwrap_or_default();
             Vec::from_iter(rows.into_iter().map(|row| (scope, row)))
         });
-        join_all(reads).await.concat()
+        let groups = join_all(reads).await.concat();
+        let counts = if groups.is_empty() { GroupCounts::new() } else { self.count_groups().await };
+        (groups, counts)
     }
 
-    /// Returns `None` if no member waits for a change of its group.
-    pub(super) async fn advise_on_groups(
-        &self,
-        groups: &[(&Scope, GroupRow)],
-        members: &[Member<'_>],
-    ) -> Option<Risk> {
-        if groups.is_empty() {
-            return None;
-        }
-        let group_counts = self.count_groups().await;
+    /// Returns the groups that get a command, and the advice unless no member waits for a change of its group.
+    pub(super) fn advise_on_groups<'s>(
+        &'s self,
+        groups: &'s [(&Scope, GroupRow)],
+        group_counts: &GroupCounts,
+        members: &[Member<'s>],
+    ) -> (Vec<Pointing<'s>>, Option<Risk>) {
+        let mut pointings = Vec::new();
         let mut risk = Risk::new(RiskKind::OfGroup, "");
-        let mut names = Vec::new();
         let mut others = BTreeSet::new();
         let mut shares = Vec::new();
         let mut withheld = None;
         let mut cautions = BTreeSet::new();
         for (scope, group) in groups {
-            let mut routes = self.routes_of(scope, group, members, &group_counts);
+            let mut routes = self.routes_of(scope, group, members, group_counts);
             let Some((destination, (origin, example))) = routes.pop_first() else { continue };
-            let destination = self.snapshot.topology().hub(destination)?;
+            let Some(destination) = self.snapshot.topology().hub(destination) else { continue };
             if !routes.is_empty() {
                 cautions.insert(format!("the devices of the enrollment group `{}` have several destinations, but a group can direct them to only one; move them to one hub, or use the allocation hook", group.name));
             } else if needs_pointing(self.snapshot.topology(), group, destination) {
                 let pointer = Pointer::new(self.term, scope, group);
-                names.push(&group.name);
+                pointings.push(Pointing { scope, group, destination });
                 risk.commands.push(pointer.command(Some(origin), &destination.name));
                 withheld = withheld.or_else(|| self.left_twins.withheld(destination.no));
                 cautions.extend(pointer.cautions());
@@ -86,7 +89,7 @@ impl MoveSurvey<'_> {
             }
         }
         let mut sentences = Vec::new();
-        if !names.is_empty() {
+        if !pointings.is_empty() {
             let known: u64 =
                 group_counts.iter().filter(|(class, ..)| class.is_member).map(|(_, count, _)| count).sum();
             let count: u64 = others.iter().map(|(_, count, _)| count).sum();
@@ -105,7 +108,7 @@ impl MoveSurvey<'_> {
             };
             sentences.push(format!(
                 "you must point {} at the destination, or use the allocation hook; pointing redirects the whole group, including disabled devices and {qualifier}{} outside this move",
-                name_groups(names), counted(count.saturating_sub(hidden), "device")
+                name_groups(pointings.iter().map(|pointing| &pointing.group.name)), counted(count.saturating_sub(hidden), "device")
             ));
             if shares.len() > 1 {
                 let bound = if qualifier.is_empty() { "" } else { "at most " };
@@ -125,7 +128,7 @@ impl MoveSurvey<'_> {
             risk.commands.clear();
             risk.undo_commands.clear();
         }
-        (!sentences.is_empty()).then(|| Risk { text: sentences.join("; "), ..risk })
+        (pointings, (!sentences.is_empty()).then(|| Risk { text: sentences.join("; "), ..risk }))
     }
 
     fn routes_of<'s>(

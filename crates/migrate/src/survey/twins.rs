@@ -1,44 +1,17 @@
 //! Reads the twins of a planned move at both of its hubs.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
-
 use berth_azure::hub::Twin;
 use berth_core::reconcile::ObservedIdentity;
 use berth_core::risk::Affected;
-use berth_core::{DeviceId, Hub, HubNo};
+use berth_core::{DeviceId, Hub};
 use berth_reconcile::{
     FailureCause, HubRefusal, Priority, QueryError, QueryResult, twin_belongings, twin_identity,
 };
 use futures_util::future::join_all;
-use parking_lot::Mutex;
-use serde_json::Value;
 
+use super::queries::PlanQuery;
 use super::{Member, MoveSurvey};
 use crate::member::hubs::PROBES_MAX;
-
-const QUERY_TTL: Duration = Duration::from_secs(60);
-
-/// The last query of each kind at each hub. It serves the next plan if the hub's few queries are spent.
-#[derive(Default)]
-pub struct PlanQueries(Mutex<BTreeMap<(HubNo, PlanQuery), CachedQuery>>);
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum PlanQuery {
-    Children,
-    Modules,
-    SampledModules,
-    Count,
-}
-
-#[derive(Debug, Clone)]
-pub(super) struct CachedQuery {
-    text: String,
-    pub(super) rows: Vec<Value>,
-    has_more: bool,
-    /// Monotonic time.
-    expires: Duration,
-}
 
 impl MoveSurvey<'_> {
     pub(super) async fn read_twin(&self, hub: &Hub, device: &DeviceId) -> QueryResult<Option<Twin>> {
@@ -83,38 +56,6 @@ impl MoveSurvey<'_> {
         self.in_time(self.term.azure.identity(hub, device, Priority::Immediate)).await.ok()
     }
 
-    /// Returns devices that have modules, including all such sampled members. A return to a lost hub deletes those there too.
-    pub(super) async fn find_modules(&self) -> BTreeSet<String> {
-        let lost = self.snapshot.migrations().lost_sources(self.snapshot.topology());
-        let sample = self.request.sample.iter();
-        let destinations = sample.clone().map(|member| &member.to);
-        let homes = destinations.filter(|name| lost.iter().any(|source| source.hub.name.as_str() == *name));
-        let hubs = self.hubs(sample.map(|member| &member.from).chain(homes));
-        let rows = join_all(hubs.into_iter().map(|hub| self.read_modules(hub))).await;
-        rows.iter().flatten().filter_map(|row| Some(row["deviceId"].as_str()?.to_owned())).collect()
-    }
-
-    async fn read_modules(&self, hub: &Hub) -> Vec<Value> {
-        // Most hubs have few modules, and the list of all of them serves any sample.
-        let all = "SELECT deviceId FROM devices.modules";
-        let Some(page) = self.query(hub, PlanQuery::Modules, all.to_owned(), devices_at(hub)).await else {
-            return Vec::new();
-        };
-        if !page.has_more {
-            return page.rows;
-        }
-        let members = self
-            .request
-            .sample
-            .iter()
-            .filter(|member| [&member.from, &member.to].contains(&&hub.name.to_string()));
-        // An ID can contain a single quote, but no double quote.
-        let ids = BTreeSet::from_iter(members.map(|member| format!("\"{}\"", member.device_id)));
-        let text = format!("{all} WHERE deviceId IN [{}]", Vec::from_iter(ids).join(", "));
-        let sampled = self.query(hub, PlanQuery::SampledModules, text, devices_at(hub)).await;
-        [page.rows, sampled.map(|page| page.rows).unwrap_or_default()].concat()
-    }
-
     /// Counts the identities at the destinations that have no mapping there. Members outside the sample may own them.
     pub(super) async fn count_unmapped(&self, destinations: &[&Hub]) -> Affected {
         let mut affected = Affected::default();
@@ -138,7 +79,7 @@ impl MoveSurvey<'_> {
 
     /// A hub's statistics would also count devices that were deleted days ago.
     pub(super) async fn count_identities(&self, hub: &Hub, facts: String) -> Option<u64> {
-        let text = "SELECT COUNT() AS total FROM devices".to_owned();
+        let text = "SELECT COUNT() AS total FROM devices";
         self.query(hub, PlanQuery::Count, text, facts).await?.rows.first()?["total"].as_u64()
     }
 
@@ -151,50 +92,6 @@ impl MoveSurvey<'_> {
             _ => 0,
         });
         in_transit.sum()
-    }
-
-    /// Returns the first page. If the query fails, notes that `facts` were not checked.
-    pub(super) async fn query(
-        &self,
-        hub: &Hub,
-        kind: PlanQuery,
-        text: String,
-        facts: String,
-    ) -> Option<CachedQuery> {
-        // The twin reads report a missing credential.
-        self.term.azure.check_credential(hub).await.ok()?;
-        let now = self.term.clock.monotonic();
-        let cached = self.queries.0.lock().get(&(hub.no, kind)).cloned();
-        // The cache serves a query only if the budget is spent.
-        if let Some(cached) = cached
-            && cached.text == text
-            && now < cached.expires
-            && !self.term.azure.may_query(hub)
-        {
-            return Some(cached);
-        }
-        let pages = self.term.azure.query(hub, &text, Priority::Urgent, |row| Some(row.clone()));
-        match self.in_time(pages.page_at(None)).await {
-            Ok(page) => {
-                let cached = CachedQuery {
-                    text,
-                    rows: page.rows,
-                    has_more: page.next.is_some(),
-                    expires: now + QUERY_TTL,
-                };
-                self.queries.0.lock().insert((hub.no, kind), cached.clone());
-                Some(cached)
-            }
-            Err(error) => {
-                if matches!(kind, PlanQuery::Modules | PlanQuery::SampledModules)
-                    && error.cause.is_temporary()
-                {
-                    *self.lacks_modules.lock() = true;
-                }
-                self.note_gap(facts, &error);
-                None
-            }
-        }
     }
 }
 

@@ -1,14 +1,12 @@
 //! Finds what a move leaves at its origins: the children of IoT Edge gateways, and identities without a mapping.
 
-use std::collections::BTreeSet;
-
 use berth_core::risk::Affected;
 use berth_core::{DeviceId, Hub};
-use berth_reconcile::{count_mappings, is_second_identity};
+use berth_reconcile::{DeviceModules, count_mappings, is_second_identity};
 use futures_util::future::join_all;
 use serde_json::Value;
 
-use super::twins::PlanQuery;
+use super::queries::PlanQuery;
 use super::{MoveSurvey, PROBES_MAX};
 use crate::nudge::disconnect::edge::children_of;
 
@@ -22,7 +20,7 @@ impl MoveSurvey<'_> {
     pub(super) async fn find_children(
         &self,
         origins: &[&Hub],
-        with_modules: &BTreeSet<String>,
+        with_modules: &DeviceModules,
     ) -> Vec<(String, String)> {
         if !self.request.finds_unmoved || self.request.is_origin_lost {
             return Vec::new();
@@ -31,13 +29,13 @@ impl MoveSurvey<'_> {
         join_all(pages).await.iter().flatten().flatten().filter_map(child_and_gateway).collect()
     }
 
-    async fn read_children(&self, hub: &Hub, with_modules: &BTreeSet<String>) -> Option<Vec<Value>> {
+    async fn read_children(&self, hub: &Hub, with_modules: &DeviceModules) -> Option<Vec<Value>> {
         let mut sampled =
             Vec::from_iter(self.request.sample.iter().filter(|member| member.from == hub.name.as_str()));
         if !sampled.is_empty() && with_modules.is_empty() {
             return None;
         }
-        sampled.retain(|member| with_modules.contains(&member.device_id));
+        sampled.retain(|member| with_modules.contains_key(&member.device_id));
         let conditions = sampled.iter().take(GATEWAYS_MAX).map(async |member| {
             let device = DeviceId::parse(&member.device_id).ok()?;
             let twin = self.read_twin(hub, &device).await.ok()??;
@@ -49,7 +47,7 @@ impl MoveSurvey<'_> {
         }
         let text = format!("SELECT deviceId, deviceScope, parentScopes FROM devices WHERE {condition}");
         let facts = format!("{} for the children of IoT Edge gateways", hub.name);
-        Some(self.query(hub, PlanQuery::Children, text, facts).await?.rows)
+        Some(self.query(hub, PlanQuery::Children, &text, facts).await?.rows)
     }
 
     /// Counts the identities that have no mapping at an origin that the move empties.
@@ -94,7 +92,7 @@ impl MoveSurvey<'_> {
         self.count_identities(hub, format!("{} for unknown identities", hub.name)).await
     }
 
-    fn is_emptied(&self, hub: &Hub) -> bool {
+    pub(super) fn is_emptied(&self, hub: &Hub) -> bool {
         let pairs = self.request.pairs.iter().filter(|pair| pair.from == hub.name.as_str());
         pairs.map(|pair| pair.devices).sum::<u64>() >= self.snapshot.hub_seats(hub.no).devices
     }

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
-use berth_core::migration::{LostSource, Migration, TwinFate, accept_command};
+use berth_core::migration::{LostSource, Migration, TwinFate};
 use berth_core::risk::{Affected, Risk, RiskKind, RiskKinds};
 use berth_core::{DeviceId, Epoch, HubName, HubNo, MigrationNo, Status, counted};
 use berth_edge::tasks::{Task, Tasks};
@@ -110,8 +110,7 @@ impl LeftTwins {
     pub fn withheld_from(&self, migration: &Migration) -> Option<String> {
         migration.unaccepted().filter(|kinds| kinds.has(RiskKind::NotChecked))?;
         let text = migration.routes().find_map(|(_, destination, _)| self.withheld(destination))?;
-        let command = accept_command(migration.head.no, RiskKind::NotChecked.into());
-        Some(format!("{text}; to risk that, run `{command}`"))
+        Some(format!("{text}; to risk that, run {}", migration.accept_advice(RiskKind::NotChecked.into())))
     }
 
     /// Finds a revoked one of `devices` whose identity at a lost hub Berth has yet to disable.

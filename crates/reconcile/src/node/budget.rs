@@ -59,7 +59,7 @@ const THROTTLED_MAX: Duration = Duration::from_secs(3_600);
 /// Maximum operations per charge, and the minimum capacity of a bucket.
 const OPERATIONS_MAX: u64 = 2;
 /// A plan sends up to this many queries to an origin, and cannot wait for a small hub's budget.
-const PLAN_QUERIES_MAX: u64 = 4;
+const PLAN_QUERIES_MAX: u64 = 5;
 
 /// Identifies a token bucket.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

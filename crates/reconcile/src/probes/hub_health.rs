@@ -18,6 +18,7 @@ use tokio::sync::Mutex;
 pub use self::members::MemberReading;
 pub(crate) use self::members::ReadRules;
 use self::modules::ModuleQueries;
+pub use self::modules::{DeviceModules, MODULES_QUERY, modules_in};
 use crate::azure::hubs::HubProbe;
 use crate::term::Term;
 

@@ -6,7 +6,6 @@
 use std::time::Duration;
 
 use berth_core::doubt::{CONNECTION_LAG_MS, Doubt};
-use berth_core::migration::accept_command;
 use berth_core::reconcile::{DRIFT_TTL_MS, Evidence, HubFact, ObservedIdentity, Source, VerifyTrigger};
 use berth_core::risk::RiskKind;
 use berth_core::{DeviceId, Epoch, Hub, HubNo, Mapping, Timestamp};
@@ -274,7 +273,7 @@ fn describe(snapshot: &Snapshot, device: &DeviceId, mapping: &Mapping, doubt: Do
     let (cause, mut advice) = match doubt {
         Doubt::Switched { migration, .. } => {
             let advice = match snapshot.migrations().get(migration) {
-                Some(ended) if ended.head.phase.is_terminal() => ", or forget the migration",
+                Some(ended) if ended.head.phase.is_terminal() => ", or remove it if it is scrapped",
                 Some(open) if open.spec.is_source_lost => {
                     ", or roll back; if the hub is gone for good, complete the evacuation"
                 }
@@ -296,7 +295,9 @@ fn describe(snapshot: &Snapshot, device: &DeviceId, mapping: &Mapping, doubt: Do
         ),
         Doubt::Leaving { migration, .. } => (
             format!("{} is moving the device, which is not connected", migration_name(migration)),
-            format!("wait for it, or run `{}`", accept_command(migration, RiskKind::QueuedMessages.into())),
+            snapshot.migrations().get(migration).map_or_else(String::new, |migration| {
+                format!("wait for it, or run {}", migration.accept_advice(RiskKind::QueuedMessages.into()))
+            }),
         ),
         Doubt::Marked(mark) => (
             format!("the device was last seen at {}", name(mark.hub)),

@@ -237,6 +237,7 @@ async fn rollback_keeps_the_command_for_a_member_that_dps_had_at_a_third_hub() {
     // Each check of the member fails, so the member's own reason has no command.
     bed.run(Command::Outage { service: DPS.to_owned(), out: true }).await;
     bed.berth("migrate rollback 1").await;
+    bed.await_status("--iot-hubs").await;
     assert_ends_with_command(&bed.berth("migrate status 1").await, C);
     bed.stop().await;
 }
@@ -256,6 +257,6 @@ async fn rollback_points_no_group_whose_device_has_left_the_migration() {
     bed.run(Command::Outage { service: DPS.to_owned(), out: true }).await;
     bed.berth("migrate rollback 1").await;
     let status = bed.berth("migrate status 1").await;
-    assert!(status.contains("ROLLING_BACK") && !status.contains("--iot-hubs"), "{status}");
+    assert!(status.contains("ROLLING_BACK") && !status.contains("point the enrollment group"), "{status}");
     bed.stop().await;
 }

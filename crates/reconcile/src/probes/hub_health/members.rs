@@ -1,5 +1,6 @@
 //! Reads a device at its two hubs before it is redirected. The leader's checks and the allocation hook share these reads.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use berth_azure::hub::Twin;
@@ -115,6 +116,11 @@ impl HubHealth {
             }
         }
         Ok(readings)
+    }
+
+    /// Returns the module IDs that [`Self::read_losses`] has seen.
+    pub fn module_ids(&self, device: &DeviceId) -> BTreeSet<String> {
+        self.modules.ids_of(device)
     }
 
     async fn has_modules(

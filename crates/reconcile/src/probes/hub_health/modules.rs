@@ -16,7 +16,8 @@ use crate::azure::id_list::{QUERY_DEVICES_MAX, query_of_devices};
 use crate::outcome::{QueryError, QueryResult};
 use crate::term::Term;
 
-const SELECT: &str = "SELECT deviceId FROM devices.modules";
+/// The query for all modules of a hub.
+pub const MODULES_QUERY: &str = "SELECT deviceId, moduleId FROM devices.modules";
 /// An answer serves any member for this long.
 const TTL: Duration = Duration::from_secs(60);
 /// In a slow move, it serves up to 100 members without modules for this long.
@@ -25,11 +26,18 @@ const SLOW_TTL: Duration = Duration::from_mins(5);
 const ANSWERS_MAX: usize = 16;
 /// A device can have 50 modules.
 const PAGES_MAX: u32 = 64;
+/// Maximum devices whose module IDs are kept for a migration's status.
+const NAMED_MAX: usize = 10_000;
+
+/// The module IDs of each device.
+pub type DeviceModules = BTreeMap<String, BTreeSet<String>>;
 
 #[derive(Default)]
 pub(super) struct ModuleQueries {
     /// A query holds its hub's lock, so that concurrent checks share it.
     hubs: parking_lot::Mutex<BTreeMap<HubNo, Arc<Mutex<HubModules>>>>,
+    /// The members that a check has found to have modules.
+    named: parking_lot::Mutex<DeviceModules>,
 }
 
 #[derive(Default)]
@@ -45,7 +53,7 @@ struct HubModules {
 struct Answer {
     /// `None` stands for all devices.
     asked: Option<BTreeSet<DeviceId>>,
-    owners: BTreeSet<String>,
+    owners: DeviceModules,
     /// Monotonic time.
     read_at: Duration,
     revision: Revision,
@@ -53,6 +61,21 @@ struct Answer {
 }
 
 impl ModuleQueries {
+    pub(super) fn ids_of(&self, device: &DeviceId) -> BTreeSet<String> {
+        self.named.lock().get(device.as_str()).cloned().unwrap_or_default()
+    }
+
+    /// Keeps the module IDs of a member. Returns true if it has any.
+    fn note(&self, device: &DeviceId, answer: &Answer) -> bool {
+        let Some(ids) = answer.owners.get(device.as_str()) else { return false };
+        let mut named = self.named.lock();
+        if named.len() >= NAMED_MAX {
+            named.pop_last();
+        }
+        named.insert(device.to_string(), ids.clone());
+        true
+    }
+
     pub(super) async fn has_modules(
         &self,
         term: &Term,
@@ -66,10 +89,9 @@ impl ModuleQueries {
         let now = term.clock.monotonic();
         // An operator may have created or deleted modules before a start, a wave or a rollback.
         let since = migration.last_revision();
-        if let Some(has_modules) =
-            modules.answers.iter_mut().find_map(|answer| answer.serve(device, since, now))
-        {
-            return Ok(has_modules);
+        if let Some(answer) = modules.answers.iter_mut().find(|answer| answer.serves(device, since, now)) {
+            answer.uses += 1;
+            return Ok(self.note(device, answer));
         }
         if let Some((error, retry_at)) = &modules.failure
             && now < *retry_at
@@ -79,7 +101,7 @@ impl ModuleQueries {
         let answer = modules.query(term, hub, device, next).await.inspect_err(|error| {
             modules.failure = Some((error.clone(), term.clock.monotonic() + error.retry_after));
         })?;
-        let has_modules = answer.owners.contains(device.as_str());
+        let has_modules = self.note(device, &answer);
         modules.answers.push_front(answer);
         modules.answers.truncate(ANSWERS_MAX);
         Ok(has_modules)
@@ -97,9 +119,13 @@ impl HubModules {
         let revision = term.directory.newest().revision();
         let read_at = term.clock.monotonic();
         let answer =
-            |asked, rows| Answer { asked, owners: BTreeSet::from_iter(rows), read_at, revision, uses: 1 };
+            |asked, rows: Vec<Value>| Answer { asked, owners: modules_in(&rows), read_at, revision, uses: 1 };
         if !self.has_many {
-            let page = term.azure.query(hub, SELECT, Priority::Urgent, owner).page_at(None).await?;
+            let page = term
+                .azure
+                .query(hub, MODULES_QUERY, Priority::Urgent, |row| Some(row.clone()))
+                .page_at(None)
+                .await?;
             self.has_many = page.next.is_some();
             if !self.has_many {
                 return Ok(answer(None, page.rows));
@@ -108,26 +134,28 @@ impl HubModules {
         let mut asked = next();
         asked.retain(|other| other != device);
         asked.insert(0, device.clone());
-        let (text, count) = query_of_devices(SELECT, &asked);
-        let pages = term.azure.query(hub, &text, Priority::Urgent, owner).at_most_pages(PAGES_MAX);
+        let (text, count) = query_of_devices(MODULES_QUERY, &asked);
+        let pages =
+            term.azure.query(hub, &text, Priority::Urgent, |row| Some(row.clone())).at_most_pages(PAGES_MAX);
         Ok(answer(Some(asked.into_iter().take(count).collect()), pages.all_rows().await?))
     }
 }
 
 impl Answer {
-    /// Returns `None` if the answer is too old, or does not cover the device.
-    fn serve(&mut self, device: &DeviceId, since: Revision, now: Duration) -> Option<bool> {
-        let has_modules = self.owners.contains(device.as_str());
+    /// Returns false if the answer is too old, or does not cover the device.
+    fn serves(&self, device: &DeviceId, since: Revision, now: Duration) -> bool {
+        let has_modules = self.owners.contains_key(device.as_str());
         let ttl = if has_modules || self.uses >= QUERY_DEVICES_MAX { TTL } else { SLOW_TTL };
         let is_covered = self.asked.as_ref().is_none_or(|asked| asked.contains(device));
-        if !is_covered || self.revision < since || now >= self.read_at + ttl {
-            return None;
-        }
-        self.uses += 1;
-        Some(has_modules)
+        is_covered && self.revision >= since && now < self.read_at + ttl
     }
 }
 
-fn owner(row: &Value) -> Option<String> {
-    Some(row["deviceId"].as_str()?.to_owned())
+/// Groups the rows of [`MODULES_QUERY`] by device.
+pub fn modules_in(rows: &[Value]) -> DeviceModules {
+    let mut modules = DeviceModules::new();
+    for (device, row) in rows.iter().filter_map(|row| Some((row["deviceId"].as_str()?, row))) {
+        modules.entry(device.to_owned()).or_default().extend(row["moduleId"].as_str().map(str::to_owned));
+    }
+    modules
 }
