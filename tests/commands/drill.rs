@@ -14,12 +14,12 @@ use self::site::{Case, DPS_RIGHTS, HUB_RIGHTS, KEY, Site};
 use super::CommandOutput;
 
 const NOTHING: [u64; 5] = [0; 5];
-const QUERIES: [&str; 2] = ["marker-query", "id-query"];
+const QUERIES: [&str; 3] = ["marker-query", "id-query", "queue-query"];
 
 type Configure = fn(&mut Config);
 
 /// Settings of the emulator, each with the assumptions that it breaks.
-const BREAKS: [(Configure, &[&str]); 19] = [
+const BREAKS: [(Configure, &[&str]); 20] = [
     (|c| c.switches.update_drops_fields = vec!["capabilities".to_owned()], &["enrollment-fields"]),
     (|c| c.switches.reprovision_changes_hub = false, &["reprovisioning"]),
     (|c| c.switches.state_follows_enrollment = true, &["registration-record"]),
@@ -37,6 +37,7 @@ const BREAKS: [(Configure, &[&str]); 19] = [
     (|c| c.switches.move_copies_status = MoveCopiesStatus::Status, &["disabled-move"]),
     (|c| c.switches.identity_update_keeps_keys = false, &["status-keys"]),
     (|c| c.switches.query_finds_status_reason = false, &["marker-query"]),
+    (|c| c.switches.query_finds_queues = false, &["queue-query"]),
     (|c| c.switches.twin_shows_status = false, &["twin-status"]),
     (|c| c.switches.move_replaces_identity = false, &["move-onto-copy"]),
     (|c| c.switches.first_registration_keeps_twin = false, &["existing-twin"]),
@@ -229,6 +230,7 @@ fn skips_twins_in_a_basic_tier(site: &Site) {
             "old-twin",
             "twin-status",
             "id-query",
+            "queue-query",
             "marker-query",
             "move-onto-copy",
             "existing-twin"

@@ -1,5 +1,8 @@
 //! The drill's calls to Azure. None names or changes another device or group.
 
+use std::time::Duration;
+
+use berth_amqp::{Address, Message};
 use berth_azure::dps::{
     self, AllocationPolicy, Attestation, BulkMode, BulkResult, Capabilities, EnrollmentGroup,
     IndividualEnrollment, InitialProperties, InitialTwin, ProvisioningStatus, RegistrationState,
@@ -26,6 +29,8 @@ const TAG: &str = "berthDrill";
 pub(super) const INITIAL_TAG: &str = "initial";
 /// IoT Hub's error code for a feature that the basic tiers lack.
 const NOT_IN_TIER: u32 = 403_010;
+/// A firewall may drop the packets to the AMQP port.
+const MESSAGE_TIMEOUT: Duration = Duration::from_secs(20);
 
 pub(super) struct Hub {
     pub name: HubName,
@@ -238,6 +243,21 @@ impl Azure {
         let differs =
             twin.is_some_and(|twin| twin.is_enabled() || twin.status_reason.as_deref() != Some(MOVE_MARKER));
         Ok(differs.then(|| format!("the twin at {} lacks the status or its reason", hub.name)))
+    }
+
+    /// Sends the device one cloud-to-device message. Only AMQP can do that.
+    pub async fn queue_message(&self, hub: &Hub) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
+        let send = async {
+            let token = hub.service.amqp_token().await?;
+            let stream = hub.service.amqp_stream().await?;
+            let client =
+                berth_amqp::Client::connect(stream, hub.service.host().name(), token.expose()).await?;
+            let message = Message::new(TAG).with_to(&Address::device(self.device_id.as_str()));
+            let sent = client.send(message, MESSAGE_TIMEOUT).await;
+            client.close();
+            Ok(sent?)
+        };
+        tokio::time::timeout(MESSAGE_TIMEOUT, send).await?
     }
 
     /// Returns true if a query finds the device by `condition`.

@@ -101,6 +101,11 @@ pub(super) const ID_QUERY: Assumption = Assumption {
     text: "A query finds a device in a list of 100 double-quoted IDs.",
     consequence: "Berth polls DPS instead, so a move of sleeping devices is slower and costs more.",
 };
+pub(super) const QUEUE_QUERY: Assumption = Assumption {
+    name: "queue-query",
+    text: "A query finds a device by the number of its queued messages.",
+    consequence: "Berth sees only the queues of its sample, so let them empty before you point a group.",
+};
 pub(super) const MOVE_ONTO_COPY: Assumption = Assumption {
     name: "move-onto-copy",
     text: "A move replaces an old identity and its twin at the new hub.",
@@ -132,7 +137,7 @@ pub(super) const GROUP_PAGE: Assumption = Assumption {
     consequence: "Berth reads each moved member on its own, so it follows a large unannounced move slowly.",
 };
 
-const CHECKED: [Assumption; 23] = [
+const CHECKED: [Assumption; 24] = [
     FIELDS,
     REPROVISIONING,
     RECORD,
@@ -150,6 +155,7 @@ const CHECKED: [Assumption; 23] = [
     TWIN_STATUS,
     MARKER_QUERY,
     ID_QUERY,
+    QUEUE_QUERY,
     MOVE_ONTO_COPY,
     EXISTING_TWIN,
     EXISTING_KEYS,
@@ -182,7 +188,7 @@ const UNCHECKED: [[&str; 3]; 18] = [
     ],
     [
         "entra",
-        "The documented Entra roles suffice, and all clouds use the same token audiences.",
+        "The documented Entra roles suffice, and only Government's DPS has its own token audience.",
         "the drill cannot see an identity's roles",
     ],
     [

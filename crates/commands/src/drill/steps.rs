@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use berth_azure::dps::{IndividualEnrollment, RegistrationStatus};
-use berth_azure::hub::{Identity, MOVE_MARKER};
+use berth_azure::hub::{Identity, MOVE_MARKER, QUEUED_CONDITION};
 use berth_azure::{AzureError, IfMatch};
 use berth_client::v1;
 use berth_core::HubName;
@@ -77,8 +77,8 @@ impl Drill {
             self.check_twin(&report::DISABLED_MOVE, from, "rollback", findings).await?;
         } else {
             use report::{
-                EXISTING_TWIN, ID_QUERY, INITIAL_TWIN, MARKER_QUERY, MOVE_ONTO_COPY, OLD_TWIN, TWIN,
-                TWIN_STATUS,
+                EXISTING_TWIN, ID_QUERY, INITIAL_TWIN, MARKER_QUERY, MOVE_ONTO_COPY, OLD_TWIN, QUEUE_QUERY,
+                TWIN, TWIN_STATUS,
             };
             for assumption in [
                 TWIN,
@@ -87,6 +87,7 @@ impl Drill {
                 TWIN_STATUS,
                 MARKER_QUERY,
                 ID_QUERY,
+                QUEUE_QUERY,
                 MOVE_ONTO_COPY,
                 EXISTING_TWIN,
             ] {
@@ -96,6 +97,9 @@ impl Drill {
         let start = Instant::now();
         while !has_ended(&read::migration(&self.client, &migration).await?) {
             self.wait_for_cluster(&migration, start, "end the rollback").await?;
+        }
+        if has_twins {
+            self.check_queue(from, findings).await?;
         }
 
         self.begin(4, "register it without a registration record, and at hubs that have a copy")?;
@@ -286,6 +290,26 @@ impl Drill {
         }
         keeps_keys &= self.azure.set_disabled(new, false).await?;
         findings.record(&report::STATUS_KEYS, (!keeps_keys).then(|| "the hub changed the keys".to_owned()));
+        Ok(())
+    }
+
+    /// The device never connects, so its message stays in the queue until the identity is gone.
+    async fn check_queue(&self, hub: &Hub, findings: &mut Findings) -> Result<(), Failure> {
+        match self.azure.queue_message(hub).await {
+            Ok(()) => {
+                // The rows of other devices could fill many pages.
+                let condition = format!("{QUEUED_CONDITION} AND deviceId = \"{}\"", self.azure.device_id);
+                findings.record(
+                    &report::QUEUE_QUERY,
+                    self.await_state(Expected::Queried(hub, &condition)).await?,
+                );
+            }
+            Err(cause) => {
+                self.stderr.line(&format!("Cannot send a message to {}: {cause}", hub.name));
+                findings
+                    .skip(&report::QUEUE_QUERY, "the drill could not send a message over AMQP, on port 5671");
+            }
+        }
         Ok(())
     }
 

@@ -84,6 +84,8 @@ pub struct Switches {
     pub identity_update_keeps_keys: bool,
     /// Whether queries see `statusReason`. Default true.
     pub query_finds_status_reason: bool,
+    /// Whether a query can filter on `cloudToDeviceMessageCount`.
+    pub query_finds_queues: bool,
     /// Whether a twin shows that its identity is disabled. Default true.
     pub twin_shows_status: bool,
     /// Whether a first registration keeps the twin of an existing identity. Default true.
@@ -140,6 +142,7 @@ impl Default for Switches {
             move_copies_status: MoveCopiesStatus::Both,
             identity_update_keeps_keys: true,
             query_finds_status_reason: true,
+            query_finds_queues: true,
             twin_shows_status: true,
             first_registration_keeps_twin: true,
             first_registration_sets_keys: true,

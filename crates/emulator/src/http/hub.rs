@@ -382,11 +382,18 @@ fn execute(
         }
         HubOperation::Query => {
             let body = request.object()?;
-            let text = body.get("query").and_then(Value::as_str).unwrap_or_default();
-            let field = if world.switches.query_finds_status_reason { "statusReason" } else { "notIndexed" };
+            let mut text = body.get("query").and_then(Value::as_str).unwrap_or_default().to_owned();
+            for (field, is_indexed) in [
+                ("statusReason", world.switches.query_finds_status_reason),
+                ("cloudToDeviceMessageCount", world.switches.query_finds_queues),
+            ] {
+                if !is_indexed {
+                    text = text.replace(field, "notIndexed");
+                }
+            }
             let mut page = request.page();
             page.rows_max = page.rows_max.map(|rows| rows.min(world.switches.query_page_max));
-            Ok(ApiResponse::page(hub.query(&text.replace("statusReason", field), &page, now)?))
+            Ok(ApiResponse::page(hub.query(&text, &page, now)?))
         }
         HubOperation::Twin(target) => {
             let mut twin = hub.twin(target.identity_ref(), now)?;
