@@ -278,7 +278,8 @@ async fn run_import(
     let (position, default_hub) = (source.position.clone(), start.default_hub.clone());
     check_hub(&client, args.hub.as_deref()).await?;
     let capacity = read_capacity(&client).await?;
-    let accept = args.accept.iter().map(|kind| i32::from(*kind)).collect();
+    let implied = if source.is_from_azure { &refusals::FROM_AZURE[..] } else { &[] };
+    let accept = args.accept.iter().chain(implied).map(|kind| i32::from(*kind)).collect();
     let options = v1::ImportAndCompareRequest {
         request: None,
         skip_outdated: args.if_exists == IfExists::Unchanged,

@@ -7057,7 +7057,7 @@ pub struct MigrationSpec {
     #[prost(bool, tag = "12")]
     pub source_lost: bool,
     /// Kinds of `Risk` that the move may take, such as `MODULES`. The leader holds each member that has another loss, unless
-    /// the move is an evacuation. A `Migration` shows all kinds that it has accepted so far. Ignored below feature level 11.
+    /// the move is an evacuation. A `Migration` shows all kinds that it has accepted so far.
     #[prost(string, repeated, tag = "13")]
     pub accept: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     /// Devices to move.
@@ -7105,7 +7105,7 @@ pub struct MigrationRamp {
     /// the last value it handled, for example in a reported property, and register again only when the value changes.
     #[prost(string, tag = "5")]
     pub nudge_property: ::prost::alloc::string::String,
-    /// Nudges by a disconnect instead; see `Nudge.disconnect_seconds`. Requires feature level 11. A `Migration` shows it in
+    /// Nudges by a disconnect instead; see `Nudge.disconnect_seconds`. A `Migration` shows it in
     /// its own field.
     #[prost(uint32, tag = "6")]
     pub disconnect_seconds: u32,
@@ -11006,7 +11006,9 @@ pub struct ImportAndCompareRequest {
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ImportRefusals {
     /// The losses that refuse no row. These kinds otherwise do: OUTDATED, RECREATED, ENABLED, LABELS_REMOVED,
-    /// LABELS_OMITTED, DISPLACED, HUB_REPLACED and REGISTRATION_REPLACED.
+    /// LABELS_OMITTED, DISPLACED, HUB_REPLACED and REGISTRATION_REPLACED. So does STATUS_IN_SCOPE, if the row disables a
+    /// mapped device whose scope has a DPS host. For rows that Azure has written, accept that kind and HUB_IN_SCOPE, which
+    /// lets a row replace a hub that an import has set.
     #[prost(enumeration = "ImportLossKind", repeated, tag = "1")]
     pub accept: ::prost::alloc::vec::Vec<i32>,
     /// True if the rows list all labels in one cell, so that a row of a current export may remove some.
@@ -11091,7 +11093,8 @@ pub enum ImportLossKind {
     WithoutHub = 11,
     /// The row's own hub takes a device without a scope off a hub in `names`.
     HubWithoutScope = 12,
-    /// The row takes a device off a hub in `names` that no import has set. Only a refusal has this kind.
+    /// The row takes a device off a hub in `names` that no import has set, or its scope has a DPS host. Only a refusal
+    /// has this kind.
     HubReplaced = 13,
     /// The row replaces a registration ID that is not a guess.
     RegistrationReplaced = 14,
@@ -12235,7 +12238,7 @@ pub struct Scope {
     #[prost(enumeration = "RepairRule", tag = "6")]
     pub repair: i32,
     /// If true, a lookup of an unknown device queries DPS, provided that the scope has a host and a credential.
-    /// `CreateScope` takes false for the default, which is true from feature level 11. See its `disable_read_through`.
+    /// `CreateScope` takes false for the default, which is true. See its `disable_read_through`.
     #[prost(bool, tag = "7")]
     pub read_through: bool,
     /// Revision of the last change. Ignored in requests.
@@ -12923,7 +12926,7 @@ pub struct DesiredScope {
     /// Policy for repairing drift.
     #[prost(enumeration = "RepairRule", optional, tag = "6")]
     pub repair: ::core::option::Option<i32>,
-    /// If true, a lookup of an unknown device queries DPS. From feature level 11, a new scope defaults to true.
+    /// If true, a lookup of an unknown device queries DPS. A new scope defaults to true.
     #[prost(bool, optional, tag = "7")]
     pub read_through: ::core::option::Option<bool>,
 }

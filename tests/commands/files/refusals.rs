@@ -193,3 +193,54 @@ fn accepted_displacement_reverses_no_move() {
     bed.berth(&["import", &ids, "--hub", "h1.example", "--accept=DISPLACED"])
         .assert_exit(1, &["HUB_REPLACED"]);
 }
+
+/// Starts with the imported device `d0`, whose scope has a DPS host.
+fn bed_with_dps() -> CommandBed {
+    let bed = bed_with_devices(0);
+    run(&bed, "scope create 0ne1 --service-host dps.example");
+    run(&bed, &format!("import {} --scope 0ne1", bed.file("first.csv", "device_id,hub\nd0,h1.example\n")));
+    bed
+}
+
+#[test]
+fn list_moves_no_imported_device_of_dps() {
+    let bed = bed_with_dps();
+    let file = bed.file("team.csv", "device_id,hub\nd0,h2.example\n");
+    refuse(&bed, &file, "", &["HUB_REPLACED"]);
+    assert_eq!(fields(&bed, "d0", &["hub"]), json!(["h1.example"]));
+    assert_eq!(run(&bed, &format!("import {file} --accept HUB_REPLACED"))["moved"], 1);
+}
+
+#[test]
+fn list_disables_no_device_of_dps() {
+    let bed = bed_with_dps();
+    let file = bed.file("team.csv", "device_id,enabled\nd0,false\n");
+    refuse(&bed, &file, "", &["STATUS_IN_SCOPE"]);
+    assert_eq!(fields(&bed, "d0", &["status"]), json!(["ASSIGNED"]));
+    run(&bed, &format!("import {file} --accept STATUS_IN_SCOPE"));
+    assert_eq!(fields(&bed, "d0", &["status"]), json!(["DISABLED"]));
+}
+
+#[test]
+fn first_load_and_its_repeat_need_no_flag() {
+    let bed = bed_with_dps();
+    let file = bed.file("team.csv", "device_id,hub,status\nd0,h1.example,enabled\nd1,h2.example,disabled\n");
+    let counts = [0, 1].map(|_| run(&bed, &format!("import {file} --scope 0ne1"))["unchanged"].clone());
+    assert_eq!(counts, [1, 2]);
+}
+
+#[test]
+fn file_from_azure_moves_and_disables_an_imported_device() {
+    let bed = bed_with_dps();
+    let record = json!({ "registrationId": "d0", "deviceId": "d0", "assignedHub": "h2.example", "status": "disabled" });
+    run(&bed, &format!("import {} --scope 0ne1", bed.file("dps.json", &json!([record]).to_string())));
+    assert_eq!(fields(&bed, "d0", &["hub", "status"]), json!(["h2.example", "DISABLED"]));
+}
+
+#[test]
+fn file_from_azure_reverses_no_move() {
+    let bed = bed_with_dps();
+    run(&bed, "device move d0 --to h2.example --mapping-only");
+    let record = json!({ "registrationId": "d0", "deviceId": "d0", "assignedHub": "h1.example", "status": "assigned" });
+    refuse(&bed, &bed.file("dps.json", &json!([record]).to_string()), "--scope 0ne1", &["HUB_REPLACED"]);
+}

@@ -10,16 +10,20 @@ use super::losses::{self, Loss};
 use super::state::BAD_LINES_LISTED_MAX;
 use crate::replaced::find_kind;
 
-const ACCEPTABLE: [Kind; 8] = [
+const ACCEPTABLE: [Kind; 9] = [
     Kind::Outdated,
     Kind::Recreated,
     Kind::HubReplaced,
     Kind::Displaced,
     Kind::Enabled,
+    Kind::StatusInScope,
     Kind::LabelsRemoved,
     Kind::LabelsOmitted,
     Kind::RegistrationReplaced,
 ];
+
+/// A file that Azure has written cannot contradict Azure in these ways.
+pub(super) const FROM_AZURE: [Kind; 2] = [Kind::HubInScope, Kind::StatusInScope];
 
 fn name(kind: Kind) -> &'static str {
     kind.as_str_name().trim_start_matches("IMPORT_LOSS_KIND_")
@@ -82,7 +86,7 @@ fn cause(kind: Kind, loss: &Loss, default_hub: &str) -> String {
              clear its `revision`"
         ),
         Kind::HubReplaced => format!(
-            "the file would take {devices} off {}, which a migration, Azure or an operator has set; if the file is \
+            "the file would take {devices} off {}, which DPS, a migration or an operator has chosen; if the file is \
              outdated, take the hubs from `berth export`; if the devices have moved, run `berth reconcile sweep --watch`, \
              and adopt what `berth reconcile drift` then lists; to move them, use a migration",
             loss.names("hub")
@@ -97,6 +101,10 @@ fn cause(kind: Kind, loss: &Loss, default_hub: &str) -> String {
                 "the file would enable {devices} that the directory has disabled; to keep them disabled, omit the status"
             )
         }
+        Kind::StatusInScope => format!(
+            "the file would disable {devices} only in the directory, and Azure would still admit each; run `berth device \
+             revoke --ids-file FILE --reason TEXT` with their IDs"
+        ),
         Kind::LabelsRemoved => {
             format!(
                 "the file would remove the {} from {devices}; --keep-labels keeps other labels",

@@ -2,8 +2,8 @@
 
 use berth_consensus::directory::data_loss;
 use berth_core::{
-    Assign, EvidenceSource, HubNo, LABELS_MAX, Labels, Mapping, Origin, Precondition, Registration, Status,
-    resolve_status,
+    Assign, EvidenceSource, HubNo, LABELS_MAX, Labels, Mapping, Origin, Precondition, Registration, Scope,
+    Status, resolve_status,
 };
 use berth_proto::error::ApiError;
 use berth_proto::v1::{ImportLossKind as Kind, ImportRefusals};
@@ -88,7 +88,7 @@ impl<'a> Change<'a> {
         {
             let kinds = [
                 (Kind::Displaced, !row.names_hub),
-                (Kind::HubReplaced, current.origin != Origin::Imported),
+                (Kind::HubReplaced, current.origin != Origin::Imported || self.has_dps()),
                 (Kind::HubWithoutScope, row.names_hub && !self.has_scope()),
                 (Kind::HubInScope, self.has_scope()),
             ];
@@ -113,7 +113,15 @@ impl<'a> Change<'a> {
                 !is_deliberate && (self.has_scope() || self.current.evidence.source != EvidenceSource::Import)
             }
             Kind::LabelsRemoved => !(is_deliberate && refusals.lists_labels),
+            // A file that Azure has written may correct an earlier import. Its command accepts this kind.
+            Kind::HubReplaced if self.current.origin == Origin::Imported => {
+                !refusals.accept.contains(&Kind::HubInScope.into())
+            }
             Kind::HubReplaced => !is_deliberate || self.has_scope(),
+            // The device would keep working, and its next call would enable the mapping again.
+            Kind::StatusInScope => {
+                self.status == Status::Disabled && self.current.hub.is_some() && self.has_dps()
+            }
             _ => false,
         };
         needs_consent && !refusals.accept.contains(&kind.into())
@@ -121,6 +129,16 @@ impl<'a> Change<'a> {
 
     fn has_scope(&self) -> bool {
         self.current.scope.is_some() || self.row.assign.scope.is_some()
+    }
+
+    /// Returns true if the device will be in a scope that Berth reads. In any other, only an operator records a change.
+    fn has_dps(&self) -> bool {
+        let topology = self.snapshot.topology();
+        let scope = match &self.row.assign.scope {
+            Some(name) => topology.scope_named(name),
+            None => self.current.scope.and_then(|no| topology.scope(no)),
+        };
+        scope.is_some_and(Scope::has_dps)
     }
 
     /// DPS ignores the case of a registration ID.
