@@ -86,12 +86,25 @@ fn apply_names_replaced_labels() {
     assert_names_loss(&bed, &format!("apply -f {file}"), "1 label: `b=2`");
 }
 
-#[test]
-fn apply_names_replaced_links() {
-    let bed = start();
+/// Links both hubs to a scope. Returns a file that links only the second.
+fn file_without_first_link(bed: &CommandBed) -> String {
     bed.json(&["scope", "create", "0ne1", "--linked-hub", "h1.example", "--linked-hub", "h2.example"]);
-    let file = bed.file("links.toml", "[[scopes]]\nname = '0ne1'\nlinked_hubs = ['H2.example']\n");
-    assert_names_loss(&bed, &format!("apply -f {file}"), "1 linked hub: `h1.example`");
+    bed.file("links.toml", "[[scopes]]\nname = '0ne1'\nlinked_hubs = ['H2.example']\n")
+}
+
+#[test]
+fn apply_needs_consent_to_unlink_a_hub_with_devices_of_the_scope() {
+    let bed = start();
+    let file = file_without_first_link(&bed);
+    bed.json(&["device", "assign", "d", "--scope", "0ne1"]);
+    assert_needs_consent(&bed, &format!("apply -f {file}"), "1 linked hub: `h1.example`", "LINKS_REMOVED");
+}
+
+#[test]
+fn apply_unlinks_a_hub_without_devices_of_the_scope() {
+    let bed = start();
+    assert_quiet(&bed, &format!("apply -f {}", file_without_first_link(&bed)));
+    assert_eq!(bed.json(&["scope", "get", "0ne1"])["linked_hubs"], json!(["h2.example"]));
 }
 
 #[test]

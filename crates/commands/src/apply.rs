@@ -15,7 +15,7 @@ use berth_ops::hub_name::{find_host, is_short};
 use clap::Args;
 use serde_json::{Value, json};
 
-use crate::failure::{EXIT_DONE, EXIT_UNAVAILABLE, Failure};
+use crate::failure::{EXIT_DONE, Failure};
 use crate::options::GlobalArgs;
 use crate::present;
 use crate::screen::{Format, Screen};
@@ -39,6 +39,9 @@ pub struct ApplyArgs {
     /// Let --prune delete the whole topology if the file has no objects
     #[arg(long, requires = "prune")]
     allow_empty: bool,
+    /// Let the file unlink a hub that has devices of the scope: LINKS_REMOVED
+    #[arg(long, value_name = "KIND", value_parser = |text: &str| dropped::USED_LINKS.parse_loss(text))]
+    accept: Option<String>,
     /// Reason to record with the change
     #[arg(long, default_value = "", hide_default_value = true)]
     reason: String,
@@ -69,18 +72,17 @@ pub async fn run(common: &GlobalArgs, args: ApplyArgs, screen: &mut Screen) -> R
     };
     let client = common.client()?;
     let desired = resolve(&client, (desired, conditional), args.prune).await?;
-    let replacements = match dropped::read(&client, &desired.0).await {
-        // The write would only wait for a second timeout.
-        Err(failure) if failure.code == EXIT_UNAVAILABLE => return Err(failure),
-        read => read,
-    };
+    let dropped_labels = dropped::labels(&client, &desired.0).await?;
+    if args.accept.is_none() {
+        dropped::refuse_used_links(&client, &desired.0).await?;
+    }
     if reversals::is_possible(&desired.0) {
         let dry_run = v1::ApplyRequest { validate_only: true, request_id: String::new(), ..request.clone() };
         reversals::refuse(&client, &send(&client, dry_run, &desired).await?.0.changes).await?;
     }
     let (response, writes) = send(&client, request, &desired).await?;
     present::print_warnings(&response.warnings, screen);
-    dropped::warn(replacements, args.dry_run, screen);
+    dropped::warn_of_labels(&dropped_labels, args.dry_run, screen);
     reversals::warn_of_states(&response.changes, screen);
     if screen.format != Format::Table {
         screen.print_object(&json!({

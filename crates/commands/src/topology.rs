@@ -20,6 +20,7 @@ use berth_json::common::Header;
 use clap::{Args, Subcommand};
 use serde_json::json;
 
+pub(crate) use self::scope::LINKS_REMOVED;
 use crate::device::WriteArgs;
 use crate::failure::{EXIT_DONE, Failure};
 use crate::options::GlobalArgs;

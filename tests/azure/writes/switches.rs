@@ -134,8 +134,8 @@ async fn straggler_is_held_until_its_migration_is_forgotten() {
     bed.berth("migrate complete 1 --stragglers 1").await;
     bed.reach(MigrationPhase::Completed).await;
     let bed = bed.restart().await;
-    assert!(write_hub(&bed).await.unwrap_err().contains("forget"));
-    bed.berth("migrate forget 1").await;
+    assert!(write_hub(&bed).await.unwrap_err().contains("remove it"));
+    bed.berth("migrate forget 1 --accept LEFT_BEHIND").await;
     bed.within(10, async || doubt(&bed).await == Doubt::Unspecified).await;
     bed.finish_sweep().await;
     assert_eq!(write_hub(&bed).await.unwrap(), B);

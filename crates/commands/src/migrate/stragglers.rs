@@ -1,4 +1,5 @@
-//! Names the stragglers that lookups would no longer follow after `berth migrate forget`.
+//! Names the stragglers of a handover, which lookups would no longer follow after `berth migrate forget`. The node refuses
+//! to forget those of a cut-over.
 
 use berth_client::{Client, Error, v1};
 use berth_core::counted;
@@ -51,10 +52,8 @@ async fn awaited(client: &Client, name: &str) -> Result<(u64, Vec<String>), Erro
 
 /// A straggler keeps its outcome after it has arrived or been removed, but its hub is then another.
 fn is_awaited(member: &v1::MigrationMember) -> bool {
-    let hub_at_end = match member.straggler_reason() {
-        v1::StragglerReason::NotTold | v1::StragglerReason::NotCome => &member.from,
-        v1::StragglerReason::NotAgreed => &member.to,
-        _ => return false,
-    };
-    !member.hub.is_empty() && member.hub == *hub_at_end
+    use v1::StragglerReason::{NotCome, NotTold};
+    matches!(member.straggler_reason(), NotTold | NotCome)
+        && !member.hub.is_empty()
+        && member.hub == member.from
 }

@@ -17,9 +17,10 @@ use crate::replaced::SetKind;
 use crate::screen::Screen;
 use crate::table::{Column, cell};
 
+pub(crate) const LINKS_REMOVED: &str = "LINKS_REMOVED";
 const LINKS: SetKind = SetKind {
     noun: "linked hub",
-    loss: "LINKS_REMOVED",
+    loss: LINKS_REMOVED,
     advice: "--linked-hub replaces all links, so repeat it for each hub",
 };
 

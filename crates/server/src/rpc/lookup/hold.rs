@@ -1,6 +1,6 @@
 //! Holds a twin write or a message whose mapping is in doubt, and a message to a device that is leaving. The leader decides.
 
-use berth_core::{Epoch, levels};
+use berth_core::Epoch;
 use berth_proto::error::ApiError;
 use berth_proto::internal as peer;
 use berth_proto::v1::{LookupResult, OperationKind};

@@ -1,8 +1,8 @@
 //! Adds an operator's consent to the steps of a migration.
 
 use berth_core::migration::Phase;
-use berth_core::risk::{Risk, RiskKinds};
-use berth_core::{MigrationAction, MigrationNo};
+use berth_core::risk::{Risk, RiskKind, RiskKinds};
+use berth_core::{MigrationAction, MigrationNo, counted};
 use berth_proto::error::ApiError;
 use berth_proto::v1::ErrorReason;
 use berth_reconcile::overloaded_error;
@@ -54,20 +54,32 @@ impl Api {
         })
     }
 
-    /// Fails if only this migration lets Berth look after something at a lost hub, unless `accept` has its kind.
+    /// Fails if only this migration lets Berth look after a straggler or something at a lost hub, unless `accept` has its kind.
     pub(super) async fn check_forgetting(&self, no: MigrationNo, accept: &[String]) -> Result<(), ApiError> {
         let accepted = parse_kinds(accept)?;
         let snapshot = self.directory.barrier().await?.snapshot;
         // An open migration is refused for a plainer reason.
-        if snapshot.migrations().get(no).is_none_or(|migration| !migration.head.phase.is_terminal()) {
+        let Some(migration) = snapshot.migrations().get(no).filter(|ended| ended.head.phase.is_terminal())
+        else {
             return Ok(());
-        }
-        let losses =
+        };
+        let mut losses =
             self.migrator.losses_of_forgetting(no, accepted).await.map_err(|_| overloaded_error())?;
+        let awaited = self.migrator.without_revoked(&snapshot, migration);
+        let unreachable =
+            awaited.as_ref().map_or(migration, |awaited| &awaited.migration).unreachable(snapshot.topology());
+        if unreachable > 0 && !accepted.has(RiskKind::LeftBehind) {
+            let text = format!(
+                "Berth would stop holding the writes to {} that Azure has not confirmed, and a copy would lose them; \
+                 `berth migrate members {no} --outcome straggler` lists them",
+                counted(unreachable, "straggler")
+            );
+            losses.push(Risk::new(RiskKind::LeftBehind, text));
+        }
         if losses.is_empty() {
             return Ok(());
         }
-        // Only the leader knows which identities it has disabled. A follower would refuse for ever.
+        // Only the leader knows which identities it has disabled, and which stragglers are revoked. A follower would refuse for ever.
         self.leader()?;
         let kinds = accepted | losses.iter().map(|loss| loss.kind).collect();
         let texts = Vec::from_iter(losses.into_iter().map(|loss| loss.text)).join("; ");
