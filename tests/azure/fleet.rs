@@ -21,6 +21,7 @@ mod losses;
 mod moves;
 mod refusals;
 pub mod risks;
+mod siblings;
 mod steps;
 mod without_dps;
 pub mod world;

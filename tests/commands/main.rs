@@ -17,6 +17,7 @@ mod losses;
 mod manual;
 mod moves;
 mod operators;
+mod questions;
 mod retired;
 mod undo;
 

@@ -51,16 +51,17 @@ where
     // With 2 MiB pages, the allocator's partly used blocks add about 70 MB to a node. The call can only fail on old kernels.
     #[cfg(target_os = "linux")]
     let _ = rustix::thread::disable_transparent_huge_pages(true);
-    ExitCode::from(run_with(args, screen::process_stdout(), Box::new(std::io::stderr())))
+    ExitCode::from(execute(Cli::from_args(args), screen::process_stdout(), Box::new(std::io::stderr()), true))
 }
 
-/// Runs a command and returns its exit code. Writes results to `out`, and progress and errors to `err`.
+/// Runs a command and returns its exit code. Writes results to `out`, and progress and errors to `err`. A move asks no
+/// question.
 pub fn run_with<I, T>(args: I, out: Box<dyn Write + Send>, err: Box<dyn Write + Send>) -> u8
 where
     I: IntoIterator<Item = T>,
     T: Into<OsString> + Clone,
 {
-    execute(Cli::from_args(args), out, err)
+    execute(Cli::from_args(args), out, err, false)
 }
 
 /// Not generic, so that the commands are compiled once in this crate instead of in each caller.
@@ -68,6 +69,7 @@ fn execute(
     parsed: Result<Cli, clap::Error>,
     out: Box<dyn Write + Send>,
     mut err: Box<dyn Write + Send>,
+    may_ask: bool,
 ) -> u8 {
     let mut cli = match parsed {
         Ok(cli) => cli,
@@ -99,6 +101,7 @@ fn execute(
     cli.common.stderr = StderrHandle::new(err);
     cli.common.stderr.connection_flags.clone_from(&cli.connection_flags);
     let mut screen = Screen::new(cli.common.output, out, cli.common.stderr.clone());
+    screen.may_ask = may_ask;
     cli.warnings.iter().for_each(|warning| screen.print_diagnostic(&format!("warning: {warning}")));
     let result = runtime.block_on(dispatch(cli, &mut screen)).and_then(|code| {
         screen.print_closing()?;

@@ -80,6 +80,8 @@ impl fmt::Debug for StderrHandle {
 /// Documents pass through [`Value`], which sorts their keys.
 pub struct Screen {
     pub format: Format,
+    /// False unless the command is the whole process. A test's command must not ask on the terminal that runs the tests.
+    pub may_ask: bool,
     out: BufWriter<Box<dyn Write + Send>>,
     err: StderrHandle,
     attached: serde_json::Map<String, Value>,
@@ -89,7 +91,14 @@ pub struct Screen {
 
 impl Screen {
     pub fn new(format: Format, out: Box<dyn Write + Send>, err: StderrHandle) -> Self {
-        Self { format, out: BufWriter::new(out), err, attached: serde_json::Map::new(), closing: Vec::new() }
+        Self {
+            format,
+            may_ask: false,
+            out: BufWriter::new(out),
+            err,
+            attached: serde_json::Map::new(),
+            closing: Vec::new(),
+        }
     }
 
     /// Adds a field to the next JSON object that `print_object` prints. An array extends an existing one.

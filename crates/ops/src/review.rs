@@ -4,11 +4,13 @@
 
 use std::fmt::Display;
 
+use berth_core::{MigrationNo, Rejection};
 use berth_json::format::each;
-use berth_json::migration::RollbackPlan;
+use berth_json::migration::{RollbackPlan, number};
 use berth_json::plan::{ENROLLMENTS_MAX, Unreachable};
 use berth_json::risk::{self, Risk, RiskKinds};
 use berth_proto::convert::{target_not_checked, target_warning};
+use berth_proto::error::ApiError;
 use berth_proto::v1::{self, CheckStatus};
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -34,6 +36,9 @@ pub struct Review {
     /// The most severe result of the target check.
     #[serde(skip)]
     target_check: Option<v1::Check>,
+    /// The members for which a start needs `accept_no_lever`.
+    #[serde(skip)]
+    pub without_lever: u64,
 }
 
 /// The refusal of a move whose risks are not accepted.
@@ -70,6 +75,11 @@ impl Review {
         match planned.as_ref().map(|response| &response.plan) {
             Ok(Some(plan)) => Self {
                 unreachable: plan.unreachable.as_ref().map(Unreachable::new),
+                without_lever: plan
+                    .advice
+                    .iter()
+                    .find(|advice| advice.is(risk::RiskKind::StartBlocked))
+                    .map_or(0, |advice| advice.devices),
                 ..Self::new(each(&plan.risks, Risk::new), &plan.target_checks)
             },
             Ok(None) => Self::failed(&"the plan is missing"),
@@ -126,6 +136,15 @@ impl Review {
         Err(Unaccepted { kinds, risks: Vec::from_iter(risks.map(name_with_devices)).join(", ") })
     }
 
+    /// Refuses a start that needs `accept_no_lever`. The node itself lets a cut-over start with members that have no scope.
+    pub fn refuse_without_lever(&self, name: &str, is_accepted: bool) -> Result<(), ApiError> {
+        if is_accepted || self.without_lever == 0 {
+            return Ok(());
+        }
+        let migration = MigrationNo(number(name).parse().unwrap_or_default());
+        Err(ApiError::Rejected(Rejection::NoLever { migration, members: self.without_lever }))
+    }
+
     /// Returns the reason why the target is not known to serve the devices, if any.
     pub fn target_failure(&self) -> Option<String> {
         let absent = target_not_checked("the target has no active hub");
@@ -142,6 +161,7 @@ impl Review {
             warnings: risk::texts(&risks),
             risks,
             unreachable: None,
+            without_lever: 0,
             target_check: checks.first().cloned(),
         }
     }

@@ -20,6 +20,7 @@ use self::selection::Target;
 use super::target::has_dps;
 use crate::failure::{EXIT_REFUSED, EXIT_USAGE, Failure};
 use crate::migrate::ids::IdArgs;
+use crate::migrate::ids::IdList;
 use crate::options::GlobalArgs;
 use crate::prompt;
 use crate::screen::Screen;
@@ -64,7 +65,7 @@ pub(super) async fn run(common: &GlobalArgs, args: RevokeArgs, screen: &mut Scre
         args.listed.into_list(screen)?.ok_or_else(|| Failure::usage("name a device, or add --ids-file"))?;
     let targets = selection::select(&client, &ids, invalid_code, screen).await?;
     if targets.len() > UNCONFIRMED_MAX && !args.yes && !args.dry_run {
-        confirm(&targets, screen).await?;
+        confirm(&targets, &ids, screen).await?;
     }
     let rounds = Rounds {
         client: client.with_deadline(common.timeout.max(TIMEOUT_MIN)),
@@ -85,13 +86,13 @@ pub(super) async fn run(common: &GlobalArgs, args: RevokeArgs, screen: &mut Scre
     output.finish(signal)
 }
 
-async fn confirm(targets: &[Target], screen: &mut Screen) -> Result<(), Failure> {
+async fn confirm(targets: &[Target], ids: &IdList, screen: &mut Screen) -> Result<(), Failure> {
     let sample = Vec::from_iter(targets.iter().take(SAMPLE_SIZE).map(|target| target.id.as_str()));
     let devices = format!("{} ({}, ...)", counted(targets.len() as u64, "device"), sample.join(", "));
-    if !prompt::should_ask(false, screen) {
+    if !prompt::should_ask(false, Some(ids), screen) {
         return Err(Failure::usage(format!("{devices} would be revoked; add --yes to confirm")));
     }
-    prompt::confirm(&format!("Revoke {devices}? No command undoes that."), "revocation", screen).await
+    prompt::confirm(&format!("Revoke {devices}? No command undoes that."), "revocation", &[], screen).await
 }
 
 /// Refuses to disable only the mapping of a device whose scope Berth reads. Its next lookup would undo that.

@@ -95,8 +95,11 @@ pub(super) async fn run(
         let accept = if let Action::Start { accept, .. } = &action { &accept[..] } else { &[] };
         let review = Review::of_staged(&ListPlanner::new(client, None), name, accept).await;
         // In any other phase, the start is a retry, or fails for a plainer reason.
-        if phase == v1::MigrationPhase::Staged && matches!(action, Action::Start { .. }) {
+        if let (v1::MigrationPhase::Staged, Action::Start { accept_no_lever, .. }) = (phase, &action) {
             review::refuse(&review, review.before_start(), screen)?;
+            if let Err(error) = review.refuse_without_lever(name, *accept_no_lever) {
+                return Err(next::without_lever(name, Failure::refused(error.to_string())));
+            }
         }
         reviewed = Some(review);
     }

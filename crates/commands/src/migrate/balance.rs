@@ -11,7 +11,6 @@ use berth_json::format::{each, text};
 use berth_json::plan::CostChange;
 use berth_json::risk::Risk;
 use berth_ops::review::Review;
-use berth_ops::start::Disconnect;
 use berth_proto::convert::duration_message;
 use clap::Args;
 use serde_json::{Value, json};
@@ -120,8 +119,8 @@ pub async fn run(common: &GlobalArgs, args: BalanceArgs, screen: &mut Screen) ->
     }
     review::report(&review, screen);
     let (header, plan) = if args.create {
-        if review.needs_consent() && prompt::should_ask(args.yes, screen) {
-            consent::ask("Create the migrations", review.losses(), "plan", screen).await?;
+        if review.needs_consent() && prompt::should_ask(args.yes, None, screen) {
+            consent::ask("Create the migrations", review.losses(), "plan", &review, screen).await?;
             spec.accept.extend(review.losses().names());
         } else {
             review.refuse(review.losses())?;

@@ -1,7 +1,7 @@
 //! The flag `--accept`, and the question that a terminal asks instead.
 
 use berth_core::risk::RiskKinds;
-use berth_ops::review::Unaccepted;
+use berth_ops::review::{Review, Unaccepted};
 use clap::Args;
 
 use crate::failure::Failure;
@@ -30,6 +30,7 @@ pub(super) async fn ask(
     action: &str,
     kinds: RiskKinds,
     subject: &str,
+    review: &Review,
     screen: &mut Screen,
 ) -> Result<(), Failure> {
     let question = if kinds.is_empty() {
@@ -37,7 +38,7 @@ pub(super) async fn ask(
     } else {
         format!("{action}, and accept {}?", kinds.names().join(", "))
     };
-    prompt::confirm(&question, subject, screen).await
+    prompt::confirm(&question, subject, &review.warnings, screen).await
 }
 
 impl From<Unaccepted> for Failure {

@@ -81,7 +81,7 @@ pub(super) async fn run(client: &Client, args: CreateArgs, screen: &mut Screen) 
     let asks = creation.may_ask && review.needs_consent();
     if asks {
         review::report(&review, screen);
-        consent::ask("Create the migration", review.losses(), "migration", screen).await?;
+        consent::ask("Create the migration", review.losses(), "migration", &review, screen).await?;
         creation.new.accept(review.losses());
     } else {
         review::refuse(&review, review.losses(), screen)?;
@@ -117,10 +117,10 @@ impl<'a> Creation<'a> {
         Ok(Self {
             client,
             new: NewMove { request: Request::Create(Box::new(request)), disconnect },
+            may_ask: !args.write.dry_run && prompt::should_ask(args.yes, listed.as_ref(), screen),
             listed,
             on_error: args.on_error,
             require_target: args.require_target,
-            may_ask: !args.write.dry_run && prompt::should_ask(args.yes, screen),
             write: args.write,
         })
     }

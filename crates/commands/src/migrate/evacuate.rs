@@ -103,7 +103,7 @@ pub async fn run(common: &GlobalArgs, args: EvacuateArgs, screen: &mut Screen) -
         ..Default::default()
     };
     let new = NewMove { request: Request::Evacuate(Box::new(request)), disconnect };
-    let asks = prompt::should_ask(args.yes, screen);
+    let asks = prompt::should_ask(args.yes, None, screen);
     if asks || args.dry_run {
         new.create(&client, true).await.map_err(with_overcommit_hint)?;
     }
@@ -127,7 +127,7 @@ pub async fn run(common: &GlobalArgs, args: EvacuateArgs, screen: &mut Screen) -
     if asks {
         review::report(&review, screen);
         let question = format!("Cordon {} and switch all its lookups to {} now?", args.source, args.to);
-        prompt::confirm(&question, "evacuation", screen).await?;
+        prompt::confirm(&question, "evacuation", &review.warnings, screen).await?;
     }
     let response = new.create(&client, false).await.map_err(with_overcommit_hint)?;
     if !asks {

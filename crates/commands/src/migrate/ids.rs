@@ -124,9 +124,13 @@ impl IdList {
     pub(super) fn source_name(&self) -> String {
         match &self.source {
             IdSource::Arguments(_) => "the arguments".to_owned(),
-            IdSource::File(file) if file.path == Path::new("-") => "stdin".to_owned(),
+            _ if self.is_stdin() => "stdin".to_owned(),
             IdSource::File(file) => file.path.display().to_string(),
         }
+    }
+
+    pub(crate) fn is_stdin(&self) -> bool {
+        matches!(&self.source, IdSource::File(file) if file.path == Path::new("-"))
     }
 
     /// Names a line or an argument in messages.

@@ -72,15 +72,17 @@ fn purpose(step: Step, is_undo: bool) -> Option<&'static str> {
     })
 }
 
+/// Adds the command that overrides a start's refusal for members without a lever.
+pub(super) fn without_lever(name: &str, failure: Failure) -> Failure {
+    with_hint(failure, &format!("`berth migrate start {} --accept-no-lever` starts it anyway", number(name)))
+}
+
 /// Converts the error of an action. Suggests another command if the migration's state caused the error.
 pub(super) async fn explain(client: &Client, name: &str, action: &Action, error: Error) -> Failure {
     let stragglers = match error.api_error() {
         Some(ApiError::Rejected(Rejection::WrongPhase { .. })) => 0,
         Some(ApiError::Rejected(Rejection::Stragglers { stragglers, .. })) => *stragglers,
-        Some(ApiError::Rejected(Rejection::NoLever { .. })) => {
-            let hint = format!("`berth migrate start {} --accept-no-lever` starts it anyway", number(name));
-            return with_hint(error.into(), &hint);
-        }
+        Some(ApiError::Rejected(Rejection::NoLever { .. })) => return without_lever(name, error.into()),
         _ => return error.into(),
     };
     let failure = Failure::from(error);

@@ -67,9 +67,15 @@ pub(super) async fn run(client: &Client, args: RollBackArgs, screen: &mut Screen
     review::report(&review, screen);
     let mut losses = review.losses();
     let is_dry_run = step.write.dry_run;
-    if !is_dry_run && prompt::should_ask(args.yes, screen) {
-        consent::ask(&format!("Roll back migration {} now", number(name)), losses, "rollback", screen)
-            .await?;
+    if !is_dry_run && prompt::should_ask(args.yes, None, screen) {
+        consent::ask(
+            &format!("Roll back migration {} now", number(name)),
+            losses,
+            "rollback",
+            &review,
+            screen,
+        )
+        .await?;
         input.accept.extend(std::mem::take(&mut losses).names());
     }
     // Until the rollback has started, `resume` would accept these losses for the move itself, and end its pause.

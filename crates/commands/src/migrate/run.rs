@@ -73,7 +73,7 @@ impl Run {
         // An automatic cut-over waits for the end of an outage. Any other would fail at its start, after the creation.
         let kinds = if creation.new.spec().automatic { review.losses() } else { review.before_start() };
         if creation.may_ask {
-            consent::ask("Move the devices now", kinds, "migration", screen).await?;
+            consent::ask("Move the devices now", kinds, "migration", &review, screen).await?;
             creation.new.accept(kinds);
         } else {
             review.refuse(kinds)?;

@@ -88,10 +88,11 @@ pub(super) async fn run(common: &GlobalArgs, args: ResolveArgs, screen: &mut Scr
         screen.print_note(
             "No such drift is recorded. `berth reconcile sweep` compares all devices with Azure.",
         );
-    } else if !dry_run && prompt::should_ask(args.yes, screen) {
+    } else if !dry_run && prompt::should_ask(args.yes, None, screen) {
         prompt::confirm(
             &format!("Resolve the drift of {}?", counted(devices.len() as u64, "device")),
             "change",
+            &[],
             screen,
         )
         .await?;

@@ -33,7 +33,7 @@ fn control_conflict(
 /// Returns true if the move needs an enrollment update that Berth cannot make ("no lever").
 ///
 /// A device without a scope counts only in a handover, where it would never be sent to its target. In a
-/// cut-over, no DPS instance can contradict its mapping.
+/// cut-over, no DPS instance can contradict its mapping, and only the plan asks for consent.
 pub fn is_without_lever(
     topology: &Topology,
     device: &DeviceId,

@@ -65,7 +65,7 @@ impl Planner {
                  `--nudge METHOD` or `--disconnect 60s`";
             advice.push(Risk::new(RiskKind::NoNudge, text));
         }
-        advice.extend(self.lever_advice());
+        advice.extend(self.lever_advice(view.topology()));
         if !self.scopes.is_empty() {
             let texts = [
                 "the plan detects re-provisioning policies, group enrollments and custom allocation only \
@@ -89,7 +89,7 @@ impl Planner {
         advice
     }
 
-    fn lever_advice(&self) -> Vec<Risk> {
+    fn lever_advice(&self, topology: &Topology) -> Vec<Risk> {
         let count = |conflict: Conflict| self.conflicts.get(&conflict).map_or(0, |group| group.devices);
         let no_lever: u64 = Conflict::ALL.iter().filter(|c| c.is_without_lever()).map(|c| count(*c)).sum();
         if no_lever == 0 {
@@ -107,18 +107,27 @@ impl Planner {
         let uses_dps = count(Conflict::NoScope) < self.members;
         let severity = if uses_dps { Severity::Warning } else { Severity::Advice };
         let mut advice = vec![Risk { devices: no_lever, severity, ..Risk::new(RiskKind::NoLever, text) }];
-        if self.spec.mode == Mode::Handover {
-            advice.push(Risk::new(
-                RiskKind::StartBlocked,
-                format!("to start this handover, {ACCEPT_NO_LEVER}"),
-            ));
-        } else if sent_elsewhere > 0 {
-            let text = format!(
-                "DPS would keep assigning {} of them to another hub; to start this cut-over, {ACCEPT_NO_LEVER}",
-                format_count(sent_elsewhere)
-            );
-            advice.push(Risk::new(RiskKind::StartBlocked, text));
-        }
+        // Lookups would switch to a hub that a device without a scope may never use, and a copy there would take its writes.
+        let is_guarded = topology.has_dps() && !self.spec.is_automatic;
+        let (devices, text) = match self.spec.mode {
+            Mode::Handover => (no_lever, format!("to start this handover, {ACCEPT_NO_LEVER}")),
+            Mode::CutOver if is_guarded && no_lever > sent_elsewhere => (
+                no_lever,
+                format!(
+                    "lookups would switch for {} that may never follow; if they use DPS, first run `berth reconcile \
+                     sweep --watch`; to start this cut-over, {ACCEPT_NO_LEVER}",
+                    counted(no_lever, "device")
+                ),
+            ),
+            Mode::CutOver => (
+                sent_elsewhere,
+                format!(
+                    "DPS would keep assigning {} of them to another hub; to start this cut-over, {ACCEPT_NO_LEVER}",
+                    format_count(sent_elsewhere)
+                ),
+            ),
+        };
+        advice.extend((devices > 0).then(|| Risk { devices, ..Risk::new(RiskKind::StartBlocked, text) }));
         advice
     }
 

@@ -10,6 +10,7 @@ use berth_proto::v1;
 use schemars::JsonSchema;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use tonic::Status;
 
 use super::call::{Call, Empty, IF_MATCH, Write, inputs};
 use super::reply::Versioned;
@@ -187,12 +188,13 @@ async fn run(call: Call, write: Write, action: Action) -> Result<Versioned<Migra
             plan = planned.ok();
             Some(review)
         }
-        Action::Start { accept, .. } => {
+        Action::Start { accept, accept_no_lever } => {
             let review =
                 Review::of_staged(&ListPlanner::without_list(&call.rpc), &context.name, accept).await;
             // In any other phase, the start is a retry, or fails for a plainer reason.
             if read::migration(&call.rpc, &context.name).await?.phase() == v1::MigrationPhase::Staged {
                 review.refuse(review.before_start())?;
+                review.refuse_without_lever(&context.name, *accept_no_lever).map_err(Status::from)?;
             }
             Some(review)
         }

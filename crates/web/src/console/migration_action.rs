@@ -16,6 +16,7 @@ use berth_proto::method::STAGE_MIGRATION;
 use berth_proto::v1;
 use http::StatusCode;
 use maud::{Html, html};
+use tonic::Status;
 use v1::{MigrationPhase as Phase, MigrationVerb as Verb};
 
 use super::action::{Change, Done, Proposal, Query, nudge_fields, parse_disconnect};
@@ -159,6 +160,14 @@ pub(super) async fn propose(
         Some(action) => review(visit, action, &migration, change.dry_run).await,
         None => Reviewed::default(),
     };
+    let without_lever = migration.without_lever.max(reviewed.start.without_lever);
+    if verb == Verb::Start && without_lever > 0 {
+        let label = format!(
+            "Accept that Berth cannot control the DPS assignment of {}",
+            counted(without_lever, "member")
+        );
+        options = Some(widgets::checkbox("accept_no_lever", &label, query.accept_no_lever));
+    }
     if verb != Verb::Resume && !(accepted | reviewed.offered).is_empty() {
         let consent = accept_option(accepted, reviewed.offered);
         options = Some(
@@ -183,6 +192,7 @@ pub(super) async fn propose(
         if let Some(refusal) = reviewed.refusal {
             return Err(widgets::refusal(&refusal));
         }
+        reviewed.start.refuse_without_lever(&migration.name, query.accept_no_lever).map_err(Status::from)?;
         effect = html! { (effect) (reviewed.risks) };
         if let Some(rollback @ Action::RollBack(input)) = &action
             && input.nudge == Some(NudgeInput::default())
@@ -231,6 +241,8 @@ struct Reviewed {
     /// The kinds that the page offers to accept.
     offered: RiskKinds,
     refusal: Option<Unaccepted>,
+    /// Empty unless the action is a start.
+    start: Review,
 }
 
 async fn review(visit: &Visit, action: &Action, migration: &v1::Migration, dry_run: bool) -> Reviewed {
@@ -246,7 +258,7 @@ async fn review(visit: &Visit, action: &Action, migration: &v1::Migration, dry_r
                 (widgets::review("Before you roll back", &review))
                 @if !review.losses().is_empty() { p { "Members that would lose data wait until you accept their risks." } }
             };
-            return Reviewed { risks, offered: review.losses(), refusal: None };
+            return Reviewed { risks, offered: review.losses(), ..Reviewed::default() };
         }
         Action::Start { accept, .. } if migration.phase() == Phase::Staged => {
             let review = Review::of_staged(&planner, &migration.name, accept).await;
@@ -260,7 +272,12 @@ async fn review(visit: &Visit, action: &Action, migration: &v1::Migration, dry_r
         }
         _ => return Reviewed::default(),
     };
-    Reviewed { risks: widgets::review(title, &review), offered, refusal: review.refuse(offered).err() }
+    Reviewed {
+        risks: widgets::review(title, &review),
+        offered,
+        refusal: review.refuse(offered).err(),
+        start: review,
+    }
 }
 
 /// The box carries the kinds that its label shows, so a risk that appears later needs a new tick.
@@ -335,15 +352,7 @@ fn describe(
             Some(Action::Seal),
             format!("The member list becomes final with {}.", counted(migration.population, "device")),
         ),
-        Verb::Start => {
-            let label = format!(
-                "Accept that Berth cannot control the DPS assignment of {}",
-                counted(migration.without_lever, "member")
-            );
-            let is_needed = migration.without_lever > 0;
-            options = is_needed.then(|| widgets::checkbox("accept_no_lever", &label, query.accept_no_lever));
-            (Some(Action::Start { accept_no_lever: query.accept_no_lever, accept }), release)
-        }
+        Verb::Start => (Some(Action::Start { accept_no_lever: query.accept_no_lever, accept }), release),
         Verb::Release => (Some(Action::Release { wave: Some(wave), accept }), release),
         Verb::Pause => (
             Some(Action::Pause),
@@ -355,8 +364,9 @@ fn describe(
         }
         Verb::Resume => {
             let effect = format!(
-                "The migration continues despite {}. That applies to all its members, and to a rollback.",
-                accept.join(", ")
+                "The migration continues despite {}. That applies to all its members, and to a rollback.{}",
+                accept.join(", "),
+                if migration.phase() == Phase::Paused { " It also ends the pause." } else { "" }
             );
             (Some(Action::Resume { accept }), effect)
         }
