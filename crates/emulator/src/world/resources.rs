@@ -19,12 +19,17 @@ impl Resource {
             let (tier, name) = (format!("{:?}", hub.tier), hub.host.split('.').next());
             let quotas = [("F1", 8_000), ("2", 6_000_000), ("3", 300_000_000)];
             let quota = quotas.iter().find(|(end, _)| tier.ends_with(end)).map_or(400_000, |quota| quota.1);
+            let class = match tier.chars().next() {
+                Some('F') => "Free",
+                Some('B') => "Basic",
+                _ => "Standard",
+            };
             let events = json!({ "endpoint": "sb://emulated.servicebus.windows.net/", "path": name });
             let fallback = json!({
                 "name": "$fallback", "source": "DeviceMessages", "condition": "true", "endpointNames": ["events"], "isEnabled": true,
             });
             let json = json!({
-                "sku": { "name": tier, "capacity": hub.units },
+                "sku": { "name": tier, "tier": class, "capacity": hub.units },
                 "properties": {
                     "hostName": hub.host, "state": "Active",
                     "eventHubEndpoints": { "events": events }, "routing": { "fallbackRoute": fallback },
