@@ -2,9 +2,12 @@
 //!
 //! A process is a tokio runtime with paused time. It has no I/O driver, so code that opens a real socket panics.
 //! Its files are real. Equal seeds and equal calls give equal runs, if [`IS_DETERMINISTIC`].
+//!
+//! A test that needs only one process uses [`simulated!`] instead of a [`World`].
 #![cfg(debug_assertions)]
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "a test fails by panicking")]
 
+mod lone;
 mod machine;
 mod network;
 mod socket;
@@ -17,11 +20,13 @@ use std::sync::Arc;
 use std::task::Waker;
 use std::time::Duration;
 
+pub use macro_rules_attribute::apply;
 use parking_lot::Mutex;
 use tokio::runtime::{Builder, Runtime};
 use tokio::task::JoinHandle;
 use xxhash_rust::xxh3::Xxh3;
 
+pub use self::lone::run;
 use self::machine::Machine;
 use self::network::Network;
 pub use self::network::{Conditions, Link, Sent};
@@ -85,13 +90,7 @@ impl World {
 
     fn start(&mut self, ip: IpAddr) {
         let seed = derive(self.seed, (ip, self.now()));
-        let mut builder = Builder::new_current_thread();
-        // The seed decides the branches of `select!`, and the order in which a `watch` wakes its receivers.
-        #[cfg(tokio_unstable)]
-        builder
-            .rng_seed(tokio::runtime::RngSeed::from_bytes(&seed.to_le_bytes()))
-            .unhandled_panic(tokio::runtime::UnhandledPanic::ShutdownRuntime);
-        let runtime = builder.enable_time().start_paused(true).build().unwrap();
+        let runtime = paused_runtime(seed);
         let machine = runtime.block_on(async { Machine::start(Arc::clone(&self.network), ip, seed) });
         self.processes.insert(ip, Process { runtime, machine: Rc::new(machine) });
     }
@@ -136,6 +135,17 @@ impl Drop for World {
             self.kill(ip);
         }
     }
+}
+
+#[cfg_attr(not(tokio_unstable), expect(unused_variables, reason = "only that flag lets tokio take a seed"))]
+fn paused_runtime(seed: u64) -> Runtime {
+    let mut builder = Builder::new_current_thread();
+    // The seed decides the branches of `select!`, and the order in which a `watch` wakes its receivers.
+    #[cfg(tokio_unstable)]
+    builder
+        .rng_seed(tokio::runtime::RngSeed::from_bytes(&seed.to_le_bytes()))
+        .unhandled_panic(tokio::runtime::UnhandledPanic::ShutdownRuntime);
+    builder.enable_time().start_paused(true).build().unwrap()
 }
 
 /// Returns a random number that depends only on its arguments, so that one more event shifts no other.

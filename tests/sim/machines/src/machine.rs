@@ -18,7 +18,7 @@ use crate::network::Network;
 use crate::{derive, socket};
 
 /// The time of day at which a world begins, since the Unix epoch.
-const BEGINNING: Duration = Duration::from_secs(1_800_000_000);
+pub(crate) const BEGINNING: Duration = Duration::from_secs(1_800_000_000);
 /// The longest sync of a healthy disk.
 const SYNC_MAX: Duration = Duration::from_millis(6);
 
@@ -38,6 +38,13 @@ pub(crate) struct Machine {
 /// Makes a machine the host of this thread until it is dropped.
 pub(crate) struct Entered;
 
+impl Entered {
+    pub(crate) fn new(host: Rc<dyn Host>) -> Self {
+        simulated::set(Some(host));
+        Self
+    }
+}
+
 impl Drop for Entered {
     fn drop(&mut self) {
         simulated::set(None);
@@ -53,8 +60,7 @@ impl Machine {
     }
 
     pub(crate) fn enter(self: &Rc<Self>) -> Entered {
-        simulated::set(Some(self.clone()));
-        Entered
+        Entered::new(self.clone())
     }
 
     /// Lets the process work between these times.

@@ -86,12 +86,16 @@ pub(crate) struct Network {
     pub(crate) ports: BTreeMap<SocketAddr, Backlog>,
     pub(crate) effects: Effects,
     pub(crate) taps: BTreeMap<IpAddr, Vec<Sent>>,
+    /// The delay of one in four segments.
+    pub(crate) jitter: Duration,
+    /// The task that delivers the segments, if no world does.
+    pub(crate) courier: Option<Waker>,
 }
 
 impl Network {
     pub(crate) fn new(seed: u64) -> Self {
         let (now, conditions, pipes, busy, ports, effects, taps) = Default::default();
-        Self { seed, now, conditions, pipes, busy, ports, effects, taps }
+        Self { seed, now, conditions, pipes, busy, ports, effects, taps, jitter: 2 * TURN, courier: None }
     }
 
     /// Starts a connection. Returns the pipe that the caller reads.
@@ -131,10 +135,11 @@ impl Network {
         }
         // One in four segments misses the next turn, and a slow link varies by a quarter.
         let draw = derive(self.seed, (index, self.now));
-        let jitter = if draw.is_multiple_of(4) { 2 * TURN } else { Duration::ZERO };
+        let jitter = if draw.is_multiple_of(4) { self.jitter } else { Duration::ZERO };
         let jitter = jitter + delay * (draw >> 56) as u32 / 1_024;
         pipe.in_flight.push_back((self.now + delay + jitter, segment));
         self.busy.insert(index);
+        self.courier.iter().for_each(Waker::wake_by_ref);
     }
 
     pub(crate) fn close_all(&mut self, ip: IpAddr) {
