@@ -1,9 +1,11 @@
 //! Tests the retries at hubs that fail or throttle.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use berth_client::{Call, DeviceError, HubFailureKind, ResolverOptions};
+use berth_sim::{apply, simulated};
 use futures_util::future::join_all;
+use tokio::time::Instant;
 
 use crate::device::MockHubs;
 use crate::test_bed::ResolverBed;
@@ -14,7 +16,7 @@ fn within(deadline: Duration) -> Call {
     Call { deadline, repeatable: true, ..Call::default() }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated!)]
 async fn failing_hub_does_not_spend_the_retries_of_another() {
     let bed = ResolverBed::start(1).await;
     bed.directory.put("sick", Some("hub-1"));
@@ -37,7 +39,7 @@ async fn failing_hub_does_not_spend_the_retries_of_another() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated!)]
 async fn failing_hub_gets_few_requests() {
     let bed = ResolverBed::start(1).await;
     bed.directory.put("d-1", Some("hub-1"));
@@ -48,7 +50,7 @@ async fn failing_hub_gets_few_requests() {
     assert!(hubs.called().len() <= 5, "{}", hubs.called().len());
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated!)]
 async fn retry_after_throttling_starts_only_in_the_first_half() {
     let bed = ResolverBed::start(1).await;
     bed.directory.put("d-1", Some("hub-1"));
@@ -60,7 +62,7 @@ async fn retry_after_throttling_starts_only_in_the_first_half() {
     assert!(matches!(result, Err(DeviceError::Failed { again_after: None, .. })), "{result:?}");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated!)]
 async fn backoff_ends_when_the_device_leaves_the_hub() {
     let bed = ResolverBed::start(1).await;
     bed.directory.put("d-1", Some("hub-1"));

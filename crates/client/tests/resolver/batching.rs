@@ -4,12 +4,14 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use berth_client::{Error, ResolveError, ResolverOptions, Source, local};
+use berth_sim::{apply, simulated};
 use futures_util::FutureExt;
 use tokio::task::JoinSet;
+use tokio::time::Instant;
 
 use crate::test_bed::{ResolverBed, fast_options};
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated!)]
 async fn concurrent_lookups_are_batched() {
     let bed = ResolverBed::start(1).await;
     for n in 0..256 {
@@ -41,12 +43,12 @@ async fn concurrent_lookups_are_batched() {
     assert!(stats.shared_devices > 1_700, "{stats:?}");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated!)]
 async fn batch_miss_gets_one_single_lookup() {
     let bed = ResolverBed::start(1).await;
     bed.directory.put("d-1", Some("hub-1"));
     bed.nodes[0].delay_ms.store(10, Ordering::SeqCst);
-    let resolver = bed.patient_resolver();
+    let resolver = bed.resolver(ResolverOptions::default());
     let mut callers = JoinSet::new();
     for n in 0..100 {
         let resolver = resolver.clone();
@@ -70,7 +72,7 @@ async fn batch_miss_gets_one_single_lookup() {
     assert!((50..=60).contains(&lookups), "{lookups} lookups for 50 callers with an unknown device");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated!)]
 async fn cancelled_callers_do_not_affect_others() {
     let bed = ResolverBed::start(1).await;
     bed.directory.put("d-1", Some("hub-1"));
@@ -94,7 +96,7 @@ async fn cancelled_callers_do_not_affect_others() {
     assert_eq!(resolver.resolve("d-1").await.unwrap().hub, "hub-1");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated!)]
 async fn local_read_after_batch_is_monotonic() {
     let bed = ResolverBed::start(2).await;
     bed.directory.put("d-1", Some("hub-1"));
@@ -112,7 +114,7 @@ async fn local_read_after_batch_is_monotonic() {
 }
 
 /// The address may be a proxy, which sends the second request to another node.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated!)]
 async fn lookup_is_hedged_at_the_only_address() {
     let bed = ResolverBed::start(1).await;
     bed.directory.put("d-1", Some("hub-1"));
@@ -128,7 +130,7 @@ async fn lookup_is_hedged_at_the_only_address() {
     found.unwrap();
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated!)]
 async fn lookup_succeeds_if_all_nodes_miss_the_attempt_timeout() {
     let bed = ResolverBed::start(3).await;
     bed.directory.put("d-1", Some("hub-1"));
@@ -137,14 +139,14 @@ async fn lookup_succeeds_if_all_nodes_miss_the_attempt_timeout() {
     bed.client(options).lookup("d-1", None).await.unwrap();
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated!)]
 async fn slow_node_is_hedged_to_discovered_node() {
     let bed = ResolverBed::start(2).await;
     bed.directory.put("d-1", Some("hub-1"));
     for node in &bed.nodes {
         *node.status.members.lock().unwrap() = bed.addresses();
     }
-    // A healthy node responds before the hedge, even on a busy machine. No other timeout fires early.
+    // No other timeout fires before the hedge.
     let (hedge_after, patience) = (Duration::from_millis(200), Duration::from_secs(10));
     let options = berth_client::Options { hedge_after, attempt_timeout: patience, ..fast_options() };
     let client = berth_client::Client::connect(&bed.addresses()[..1], options).unwrap();
@@ -154,7 +156,7 @@ async fn slow_node_is_hedged_to_discovered_node() {
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
     bed.nodes[0].delay_ms.store(5_000, Ordering::SeqCst);
-    let started = std::time::Instant::now();
+    let started = Instant::now();
     for _ in 0..12 {
         resolver.resolve("d-1").await.unwrap();
     }
@@ -164,7 +166,7 @@ async fn slow_node_is_hedged_to_discovered_node() {
 }
 
 /// The short lookups wait in the queue, and in extra calls.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated!)]
 async fn lookup_ends_at_its_deadline_beside_patient_callers() {
     let bed = ResolverBed::start(1).await;
     bed.directory.put("d-1", Some("hub-1"));
@@ -181,7 +183,9 @@ async fn lookup_ends_at_its_deadline_beside_patient_callers() {
         assert!((&mut lookup).now_or_never().is_none());
         lookup
     };
-    let ends = async |lookup| assert!(matches!(tokio::time::timeout(patience / 3, lookup).await, Ok(Err(_))));
+    let ends = async |lookup| {
+        assert!(matches!(tokio::time::timeout(Duration::from_millis(400), lookup).await, Ok(Err(_))))
+    };
 
     let (first, _second, _queued, batched) =
         (start(&patient), start(&patient), start(&patient), start(&short));
@@ -192,13 +196,12 @@ async fn lookup_ends_at_its_deadline_beside_patient_callers() {
     ends(start(&short)).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated!)]
 async fn lookup_ends_at_its_deadline_while_another_runtime_is_blocked() {
     let bed = ResolverBed::start(1).await;
     let resolver = bed.resolver(ResolverOptions::default());
-    let other = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
-    let (release, blocked) = std::sync::mpsc::channel::<()>();
-    other.spawn(async move { blocked.recv() });
+    // Nothing runs the tasks of this runtime.
+    let other = tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap();
     // Two lookups take the slots, and the third starts the queue.
     let _stuck = [(); 3].map(|()| {
         let (_entered, mut lookup) = (other.enter(), resolver.resolve("d-1").boxed());
@@ -206,8 +209,7 @@ async fn lookup_ends_at_its_deadline_while_another_runtime_is_blocked() {
         lookup
     });
     let short = resolver.with_deadline(Duration::from_millis(300));
-    let result = tokio::time::timeout(Duration::from_secs(20), short.resolve("d-1")).await;
-    drop(release);
+    let result = tokio::time::timeout(Duration::from_millis(400), short.resolve("d-1")).await;
     other.shutdown_background();
     assert!(matches!(result, Ok(Err(_))), "{result:?}");
 }

@@ -2,13 +2,15 @@
 
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Mutex};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use berth_client::v1::OperationKind;
 use berth_client::{
     AtHub, Call, DeviceError, ForDevice, HubFailure, HubFailureKind, Options, ResolveError, Resolved,
     Resolver, ResolverOptions, Source, WithDeviceLayer, v1,
 };
+use berth_sim::{apply, simulated};
+use tokio::time::Instant;
 use tower::{Layer, ServiceExt, service_fn};
 
 use crate::test_bed::{ENROLLING, ResolverBed, fast_fallback, fast_options};
@@ -30,8 +32,6 @@ const SHORT_CALL: Call = Call {
     kind: OperationKind::Method,
     accept_loss: false,
 };
-/// For a call that must end before its deadline, also on a starved machine.
-const LONG_CALL: Call = Call { deadline: Duration::from_secs(60), ..SHORT_CALL };
 
 /// Hubs that return scripted errors, then succeed.
 #[derive(Clone, Default)]
@@ -56,23 +56,24 @@ impl MockHubs {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated!)]
 async fn moved_device_is_reported_and_retried_at_new_hub() {
     let bed = ResolverBed::start(1).await;
     bed.directory.put("d-1", Some("hub-1"));
     bed.directory.azure_hubs.lock().unwrap().insert("d-1".to_owned(), "hub-2".to_owned());
     let (resolver, hubs) =
         (bed.resolver(ResolverOptions::default()), MockHubs::with_errors([HubFailureKind::NotFound]));
-    let result = resolver.with_device("d-1", LONG_CALL, async |at| hubs.call(&at)).await.unwrap();
+    let result = resolver.with_device("d-1", SHORT_CALL, async |at| hubs.call(&at)).await.unwrap();
     assert_eq!((result.as_str(), hubs.called()), ("hub-2", vec!["hub-1".to_owned(), "hub-2".to_owned()]));
     assert_eq!(bed.directory.reports.load(Ordering::SeqCst), 1);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated!)]
 async fn missing_device_is_retried_once() {
     let bed = ResolverBed::start(1).await;
     bed.directory.put("d-1", Some("hub-1"));
-    let (resolver, hubs) = (bed.patient_resolver(), MockHubs::with_errors([HubFailureKind::NotFound; 50]));
+    let (resolver, hubs) =
+        (bed.resolver(ResolverOptions::default()), MockHubs::with_errors([HubFailureKind::NotFound; 50]));
     let failed = resolver.with_device("d-1", SHORT_CALL, async |at| hubs.call(&at)).await.unwrap_err();
     let DeviceError::Failed { failure: MockHubError(HubFailureKind::NotFound), at, again_after: Some(_) } =
         failed
@@ -83,7 +84,7 @@ async fn missing_device_is_retried_once() {
     assert_eq!(bed.directory.reports.load(Ordering::SeqCst), 2);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated!)]
 async fn moving_device_is_awaited() {
     let bed = ResolverBed::start(1).await;
     let moving = v1::Move {
@@ -109,12 +110,12 @@ async fn moving_device_is_awaited() {
         }
         result
     };
-    let result = resolver.with_device("d-1", LONG_CALL, call).await.unwrap();
+    let result = resolver.with_device("d-1", SHORT_CALL, call).await.unwrap();
     assert!(started.elapsed() >= Duration::from_millis(150), "{:?}", started.elapsed());
     assert_eq!(hubs.called().len(), 5, "{:?} {result}", hubs.called());
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated!)]
 async fn retry_depends_on_error_kind_and_repeatable() {
     let bed = ResolverBed::start(1).await;
     bed.directory.put("d-1", Some("hub-1"));
@@ -130,13 +131,13 @@ async fn retry_depends_on_error_kind_and_repeatable() {
         (HubFailureKind::Throttled { retry_after: Some(Duration::from_secs(60)) }, true, 1),
     ] {
         let hubs = MockHubs::with_errors([kind; 2]);
-        let call = Call { repeatable, ..LONG_CALL };
+        let call = Call { repeatable, ..SHORT_CALL };
         let result = resolver.with_device("d-1", call, async |at| hubs.call(&at)).await;
         assert_eq!((hubs.called().len(), result.is_ok()), (runs, runs == 3), "{kind:?} {repeatable}");
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated!)]
 async fn call_deadline_overrides_client_deadline() {
     let bed = ResolverBed::start(1).await;
     bed.directory.put("d-1", Some("hub-1"));
@@ -145,11 +146,11 @@ async fn call_deadline_overrides_client_deadline() {
     let client = bed.client(Options { deadline: Duration::from_millis(200), ..fast_options() });
     let options = ResolverOptions { last_resort: Source::Linearizable, ..fast_fallback() };
     let (resolver, hubs) = (Resolver::new(client, options).unwrap(), MockHubs::default());
-    let result = resolver.with_device("d-1", LONG_CALL, async |at| hubs.call(&at)).await;
+    let result = resolver.with_device("d-1", SHORT_CALL, async |at| hubs.call(&at)).await;
     assert_eq!(result.unwrap(), "hub-1");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated!)]
 async fn operation_times_out_at_deadline() {
     let bed = ResolverBed::start(1).await;
     bed.directory.put("d-1", Some("hub-1"));
@@ -164,7 +165,7 @@ async fn operation_times_out_at_deadline() {
     assert!(matches!(unknown, Err(DeviceError::Unresolved(_))), "{unknown:?}");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated!)]
 async fn throttled_hub_retries_stay_within_budget() {
     let bed = ResolverBed::start(1).await;
     bed.directory.put("d-1", Some("hub-1"));
@@ -192,7 +193,7 @@ async fn throttled_hub_retries_stay_within_budget() {
     assert!(f64::from(retries) <= 10.0 + 110.0 * (seconds + 1.0), "{retries} retries in {seconds} s");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated!)]
 async fn not_found_invalidates_cached_hub() {
     let mut bed = ResolverBed::start(1).await;
     bed.directory.put("d-1", Some("hub-1"));
@@ -209,7 +210,7 @@ async fn not_found_invalidates_cached_hub() {
     assert_eq!(hubs.called().len(), 1);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated!)]
 async fn writes_and_messages_take_no_fallback_unless_they_accept_loss() {
     use berth_client::v1::OperationKind::{Message, Method, Read, Unspecified, Write};
     let bed = ResolverBed::start(1).await;
@@ -238,7 +239,7 @@ async fn writes_and_messages_take_no_fallback_unless_they_accept_loss() {
     );
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated!)]
 async fn not_found_waits_for_a_report_until_the_deadline() {
     let bed = ResolverBed::start(1).await;
     bed.directory.put("d-1", Some("hub-1"));
@@ -254,7 +255,7 @@ async fn not_found_waits_for_a_report_until_the_deadline() {
     assert_eq!(hubs.called().len(), 1);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated!)]
 async fn unverified_report_is_repeated_without_the_operation() {
     let bed = ResolverBed::start(1).await;
     bed.directory.put("d-1", Some("hub-1"));
@@ -267,7 +268,7 @@ async fn unverified_report_is_repeated_without_the_operation() {
     assert_eq!(bed.directory.reports.load(Ordering::SeqCst), 3);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated!)]
 async fn call_ends_if_no_report_can_be_verified_before_its_deadline() {
     let bed = ResolverBed::start(1).await;
     bed.directory.put("d-1", Some("hub-1"));
@@ -281,7 +282,7 @@ async fn call_ends_if_no_report_can_be_verified_before_its_deadline() {
     assert_eq!(bed.directory.reports.load(Ordering::SeqCst), 1);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated!)]
 async fn layer_follows_moved_device() {
     let bed = ResolverBed::start(1).await;
     bed.directory.put("d-1", Some("hub-1"));
@@ -292,24 +293,24 @@ async fn layer_follows_moved_device() {
         async move { response }
     });
     let service = WithDeviceLayer::new(bed.resolver(ResolverOptions::default())).layer(inner);
-    let request = ForDevice { device_id: "d-1".to_owned(), call: LONG_CALL, request: 7 };
+    let request = ForDevice { device_id: "d-1".to_owned(), call: SHORT_CALL, request: 7 };
     assert_eq!(service.oneshot(request).await.unwrap(), ("hub-2".to_owned(), 7));
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated!)]
 async fn report_result_is_cached_for_all_clones() {
     let mut bed = ResolverBed::start(1).await;
     bed.directory.put("d-1", Some("hub-1"));
     bed.directory.azure_hubs.lock().unwrap().insert("d-1".to_owned(), "hub-2".to_owned());
     let (resolver, hubs) = (bed.resolver(fast_fallback()), MockHubs::with_errors([HubFailureKind::NotFound]));
     let strict = resolver.with_last_resort(Source::Linearizable);
-    strict.with_device("d-1", LONG_CALL, async |at| hubs.call(&at)).await.unwrap();
+    strict.with_device("d-1", SHORT_CALL, async |at| hubs.call(&at)).await.unwrap();
     bed.links[0].cut().await;
     let found = resolver.resolve("d-1").await.unwrap();
     assert_eq!((found.hub.as_str(), found.source), ("hub-2", Source::LastKnown));
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated!)]
 async fn deadline_during_the_wait_for_an_assignment_is_no_outage() {
     let bed = ResolverBed::start(1).await;
     let long = Duration::from_secs(60);

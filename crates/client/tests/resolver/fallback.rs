@@ -8,19 +8,20 @@ use berth_client::{
     Call, LastKnownFile, LastKnownOptions, ResolveError, Resolved, Resolver, ResolverOptions, Source,
     bounded, local,
 };
+use berth_sim::{apply, simulated};
 use futures_util::future::join_all;
+use tokio::time::Instant;
 
 use crate::health::UnusedError;
 use crate::test_bed::{ResolverBed, fast_fallback, fast_options};
 
-/// Long enough that a slow first response on a busy machine does not trigger a fallback.
 const FALLBACK_DELAY: Duration = Duration::from_secs(1);
 
 fn slow_fallback() -> ResolverOptions {
     ResolverOptions { patience: FALLBACK_DELAY, ..ResolverOptions::default() }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated!)]
 async fn result_reports_each_fallback_source() {
     let mut bed = ResolverBed::start(2).await;
     bed.directory.put("d-1", Some("hub-1"));
@@ -32,7 +33,7 @@ async fn result_reports_each_fallback_source() {
     assert_eq!((found.hub.as_str(), found.source), ("hub-1", Source::Bounded));
     assert!(found.age >= FALLBACK_DELAY / 2, "{found:?}");
     // The breaker is open, so this call does not wait for a quorum.
-    let started = std::time::Instant::now();
+    let started = Instant::now();
     assert_eq!(resolver.resolve("d-1").await.unwrap().source, Source::Bounded);
     assert!(started.elapsed() < FALLBACK_DELAY, "{:?}", started.elapsed());
 
@@ -59,7 +60,7 @@ async fn result_reports_each_fallback_source() {
     assert_eq!(found.hub, "hub-2", "the resolver returns to the cluster automatically");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated!)]
 async fn cache_survives_restart_until_max_age() {
     let folder = tempfile::tempdir().unwrap();
     let file = Some(LastKnownFile { path: folder.path().join("known"), key: None });
@@ -85,7 +86,7 @@ async fn cache_survives_restart_until_max_age() {
     assert!(matches!(&too_old, ResolveError::Failed(error) if error.is_unavailable()), "{too_old}");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated!)]
 async fn reads_stay_monotonic_across_restart() {
     let folder = tempfile::tempdir().unwrap();
     let file = Some(LastKnownFile { path: folder.path().join("known"), key: None });
@@ -108,7 +109,7 @@ async fn reads_stay_monotonic_across_restart() {
     );
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated!)]
 async fn disabled_fallback_waits_for_quorum() {
     let bed = ResolverBed::start(1).await;
     bed.directory.put("d-1", Some("hub-1"));
@@ -136,7 +137,7 @@ async fn frozen(options: ResolverOptions) -> (ResolverBed, Resolver) {
     (bed, resolver)
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn first_fallback_leaves_time_for_the_operation() {
     let (_bed, resolver) = frozen(ResolverOptions { patience: Duration::MAX, ..fast_fallback() }).await;
     let deadline = Duration::from_secs(3);
@@ -159,7 +160,7 @@ async fn first_fallback_leaves_time_for_the_operation() {
     assert!(!error.contains("no time left"), "{error}");
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn abandoned_calls_detect_an_outage() {
     let (_bed, resolver) = frozen(fast_fallback()).await;
     for _ in 0..1_000 {
@@ -170,7 +171,7 @@ async fn abandoned_calls_detect_an_outage() {
     panic!("no call got a fallback");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated!)]
 async fn weak_lookups_go_straight_to_the_surviving_node() {
     let mut bed = ResolverBed::start(3).await;
     bed.directory.put("d-1", Some("hub-1"));
@@ -205,13 +206,13 @@ async fn ahead_of_its_node() -> (ResolverBed, Resolver) {
     (bed, resolver.with_deadline(Duration::from_secs(3)))
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn node_behind_the_session_serves_a_fallback() {
     let (_bed, resolver) = ahead_of_its_node().await;
     assert_eq!(resolver.resolve("d-2").await.unwrap().source, Source::Bounded);
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn fallback_uses_the_latest_of_the_nodes_behind_the_session() {
     let bed = ResolverBed::start(2).await;
     let moved = ["m-1", "m-2", "m-3", "m-4", "m-5", "m-6"];
@@ -230,14 +231,14 @@ async fn fallback_uses_the_latest_of_the_nodes_behind_the_session() {
     }
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn older_fallback_never_undoes_a_cached_move() {
     let (_bed, resolver) = ahead_of_its_node().await;
     let found = resolver.resolve("d-1").await.unwrap();
     assert_eq!((found.hub.as_str(), found.source), ("hub-2", Source::LastKnown));
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn explicit_weak_reads_refuse_a_node_behind_the_session() {
     let (_bed, resolver) = ahead_of_its_node().await;
     let levels = [local(), bounded(Duration::from_secs(60)), bounded(Duration::from_secs(600))];

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::atomic::Ordering;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use berth_client::{
     LastKnownFile, LastKnownOptions, Options, ResolveError, Resolved, Resolver, ResolverOptions, Source,
@@ -13,13 +13,14 @@ use futures_util::future::join_all;
 use proptest::prelude::*;
 use proptest::test_runner::{Config, TestRunner};
 use ring::hmac;
-use tokio::runtime::{Builder, Runtime};
+use tokio::time::Instant;
 
 use crate::link::Link;
 use crate::test_bed::{ResolverBed, fast_fallback, fast_options};
 
 const NODES: usize = 3;
 const DEVICES: [&str; 3] = ["d-1", "d-2", "d-3"];
+const DEADLINE: Duration = Duration::from_millis(250);
 const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(100);
 const ELECTION_TIME: Duration = Duration::from_millis(60);
 /// Tolerance for ages, which the cache and its file store in whole milliseconds.
@@ -95,21 +96,9 @@ struct ReadHistory {
     jumps: Vec<(Instant, Duration)>,
 }
 
-/// Runs the resolver's background task. Dropping it does not block, so a failed assertion can unwind.
-struct BackgroundRuntime(Option<Runtime>);
-
-impl Drop for BackgroundRuntime {
-    fn drop(&mut self) {
-        if let Some(runtime) = self.0.take() {
-            runtime.shutdown_background();
-        }
-    }
-}
-
 /// A simulated client process.
 struct ClientProcess {
     resolver: Resolver,
-    background: BackgroundRuntime,
     started: Instant,
     resolutions: u32,
 }
@@ -117,7 +106,7 @@ struct ClientProcess {
 impl ClientProcess {
     fn start(bed: &ResolverBed, path: &Path) -> Self {
         let options = Options {
-            deadline: Duration::from_millis(250),
+            deadline: DEADLINE,
             attempt_timeout: ATTEMPT_TIMEOUT,
             hedge_after: Duration::from_millis(10),
             ..fast_options()
@@ -128,25 +117,8 @@ impl ClientProcess {
         };
         let patience = Duration::from_millis(40);
         let resolver = ResolverOptions { last_known, patience, ..fast_fallback() };
-        let background = Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
-        let resolver = {
-            let _guard = background.enter();
-            Resolver::new(bed.client(options), resolver).unwrap()
-        };
-        Self {
-            resolver,
-            background: BackgroundRuntime(Some(background)),
-            started: Instant::now(),
-            resolutions: 0,
-        }
-    }
-
-    /// Stops the process. It writes no file after this returns.
-    async fn stop(self) {
-        drop(self.resolver);
-        let mut background = self.background;
-        let runtime = background.0.take().unwrap();
-        tokio::task::spawn_blocking(|| runtime.shutdown_timeout(Duration::from_secs(60))).await.unwrap();
+        let resolver = Resolver::new(bed.client(options), resolver).unwrap();
+        Self { resolver, started: Instant::now(), resolutions: 0 }
     }
 
     /// The retry budget is a burst of 10, plus 10 per second, plus a fifth of the previous second's calls.
@@ -172,7 +144,7 @@ fn shift_clock(path: &Path, seconds: i64) {
 
 async fn run_scenario(steps: Vec<ScenarioStep>) {
     let folder = tempfile::tempdir().unwrap();
-    let path = folder.path().join("known");
+    let mut path = folder.path().join("known");
     let mut bed = ResolverBed::start(NODES).await;
     for device in DEVICES {
         bed.directory.put(device, Some("hub-0"));
@@ -197,7 +169,12 @@ async fn run_scenario(steps: Vec<ScenarioStep>) {
             ScenarioStep::Restart(restart_fault) => {
                 process.resolver.save().await.unwrap();
                 process.check_retries();
-                process.stop().await;
+                // The old resolver's task can still write its file, so the new process gets a copy.
+                let copy = path.with_added_extension("next");
+                if path.exists() {
+                    std::fs::copy(&path, &copy).unwrap();
+                }
+                path = copy;
                 match restart_fault {
                     RestartFault::Nothing => {}
                     RestartFault::Corrupt(at) => {
@@ -247,7 +224,6 @@ async fn run_scenario(steps: Vec<ScenarioStep>) {
         }
     }
     process.check_retries();
-    process.stop().await;
 }
 
 async fn overlap_and_check(
@@ -303,26 +279,18 @@ async fn resolve_and_check(
     let is_healthy = bed.directory.has_leader()
         && bed.links.iter().all(|link| !link.is_cut())
         && bed.nodes.iter().all(|node| node.delay_ms.load(Ordering::SeqCst) == 0);
-    // On a busy machine even a healthy node can miss the deadline, but not five times in a row.
-    for tries_left in (0..5).rev() {
-        process.resolutions += 1;
-        let started = Instant::now();
-        let response = process.resolver.resolve_at(DEVICES[device], consistency.clone()).await;
-        let elapsed = started.elapsed();
-        assert!(elapsed < Duration::from_secs(2), "deadline exceeded: {elapsed:?}");
-        match response {
-            Ok(found) => check(bed, history, device, &found, started),
-            Err(ResolveError::NoHub(no_hub)) => {
-                let exists = bed.directory.mapping_at(DEVICES[device], u64::MAX).is_some();
-                assert!(!no_hub.confirmed || !exists, "{no_hub:?}");
-            }
-            Err(ResolveError::Failed(error)) if is_healthy => {
-                assert!(elapsed >= ATTEMPT_TIMEOUT && tries_left > 0, "{error}, after {elapsed:?}");
-                continue;
-            }
-            Err(ResolveError::Failed(_)) => {}
+    process.resolutions += 1;
+    let started = Instant::now();
+    let response = process.resolver.resolve_at(DEVICES[device], consistency).await;
+    let elapsed = started.elapsed();
+    assert!(elapsed < DEADLINE + AGE_TOLERANCE, "deadline exceeded: {elapsed:?}");
+    match response {
+        Ok(found) => check(bed, history, device, &found, started),
+        Err(ResolveError::NoHub(no_hub)) => {
+            let exists = bed.directory.mapping_at(DEVICES[device], u64::MAX).is_some();
+            assert!(!no_hub.confirmed || !exists, "{no_hub:?}");
         }
-        return;
+        Err(ResolveError::Failed(error)) => assert!(!is_healthy, "{error}, after {elapsed:?}"),
     }
 }
 
@@ -364,10 +332,9 @@ fn check(bed: &ResolverBed, history: &mut ReadHistory, device: usize, found: &Re
 #[test]
 fn reads_stay_monotonic_under_faults() {
     let config = Config { cases: 60, max_shrink_iters: 60, failure_persistence: None, ..Config::default() };
-    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
     let mut runner = TestRunner::new(config);
     let result = runner.run(&prop::collection::vec(step(), 1..40), |steps| {
-        runtime.block_on(run_scenario(steps));
+        berth_sim::run(run_scenario(steps));
         Ok(())
     });
     if let Err(error) = result {

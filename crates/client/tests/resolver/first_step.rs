@@ -7,6 +7,7 @@ use berth_client::v1::OperationKind;
 use berth_client::{
     Call, DeviceError, HubFailureKind, Resolved, Resolver, ResolverOptions, Source, bounded, local, v1,
 };
+use berth_sim::{apply, simulated};
 
 use crate::device::{MockHubError, MockHubs};
 use crate::test_bed::{ResolverBed, fast_fallback};
@@ -44,36 +45,37 @@ fn at(hub: &str, source: Source) -> Option<(String, Source)> {
     Some((hub.to_owned(), source))
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn local_first_step_needs_no_quorum() {
     let bed = stale_bed().await;
     bed.directory.set_quorum(false);
     assert_eq!(first_hub(&strict(&bed, local()), "d-2").await, at("hub-1", Source::Bounded));
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn replica_past_the_age_serves_no_first_step() {
     let bed = stale_bed().await;
+    tokio::time::sleep(Duration::from_millis(1)).await;
     assert_eq!(
         first_hub(&strict(&bed, bounded(Duration::ZERO)), "d-1").await,
         at("hub-2", Source::Linearizable)
     );
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn plain_lookups_ignore_the_first_step() {
     let bed = stale_bed().await;
     assert_eq!(strict(&bed, local()).resolve("d-1").await.unwrap().source, Source::Linearizable);
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn replica_without_a_hub_serves_no_first_step() {
     let bed = stale_bed().await;
     bed.directory.put("d-3", Some("hub-2"));
     assert_eq!(first_hub(&strict(&bed, local()), "d-3").await, at("hub-2", Source::Linearizable));
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn device_with_a_move_gets_no_first_step() {
     let bed = ResolverBed::start(1).await;
     bed.directory.put_moving("d-1", Some("hub-1"), Some(v1::Move::default()));
@@ -82,7 +84,7 @@ async fn device_with_a_move_gets_no_first_step() {
     assert_eq!(first_hub(&strict(&bed, local()), "d-1").await, at("hub-2", Source::Linearizable));
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn lookup_after_an_unreachable_hub_is_linearizable() {
     let bed = stale_bed().await;
     let hubs = MockHubs::with_errors([HubFailureKind::Unreached]);
@@ -90,7 +92,7 @@ async fn lookup_after_an_unreachable_hub_is_linearizable() {
     assert_eq!(hubs.called(), ["hub-1", "hub-2"]);
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn first_step_never_undoes_a_move_that_the_resolver_has_seen() {
     let bed = stale_bed().await;
     let resolver = strict(&bed, local());
@@ -98,7 +100,7 @@ async fn first_step_never_undoes_a_move_that_the_resolver_has_seen() {
     assert_eq!(first_hub(&resolver, "d-1").await, at("hub-2", Source::Linearizable));
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn first_step_never_hides_a_staging_that_the_resolver_has_seen() {
     let bed = stale_bed().await;
     let resolver = strict(&bed, local());
@@ -108,7 +110,7 @@ async fn first_step_never_hides_a_staging_that_the_resolver_has_seen() {
     assert_eq!(first_hub(&resolver, "d-2").await, at("hub-1", Source::Linearizable));
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn replica_behind_the_session_serves_other_devices() {
     let bed = stale_bed().await;
     let resolver = strict(&bed, local());
@@ -117,7 +119,7 @@ async fn replica_behind_the_session_serves_other_devices() {
     assert_eq!(first_hub(&resolver, "d-2").await, at("hub-1", Source::Bounded));
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn slow_replica_still_serves_without_a_quorum() {
     let bed = stale_bed().await;
     bed.directory.set_quorum(false);
@@ -127,7 +129,7 @@ async fn slow_replica_still_serves_without_a_quorum() {
     assert_eq!(source, Source::Bounded);
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn removed_device_gets_a_final_answer() {
     let bed = stale_bed().await;
     bed.directory.put("d-2", None);
@@ -136,7 +138,7 @@ async fn removed_device_gets_a_final_answer() {
     assert!(matches!(result, Err(DeviceError::Failed { again_after: None, .. })), "{result:?}");
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn not_found_without_a_quorum_is_temporary() {
     let bed = stale_bed().await;
     bed.directory.set_quorum(false);
@@ -145,7 +147,7 @@ async fn not_found_without_a_quorum_is_temporary() {
     assert!(matches!(result, Err(DeviceError::Failed { again_after: Some(_), .. })), "{result:?}");
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn sleeping_devices_are_not_reported_without_a_quorum() {
     let bed = stale_bed().await;
     bed.directory.set_quorum(false);

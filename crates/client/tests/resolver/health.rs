@@ -1,13 +1,16 @@
 //! A problem with one caller, device or node must not mark the whole cluster as unhealthy.
 
+use std::assert_matches;
 use std::sync::atomic::Ordering;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use berth_client::{
     Call, HubFailure, HubFailureKind, NoHub, Options, ResolveError, ResolverOptions, Source, linearizable,
     local,
 };
+use berth_sim::{apply, simulated};
 use tokio::task::JoinSet;
+use tokio::time::Instant;
 
 use crate::test_bed::{ResolverBed, fast_fallback, fast_options};
 
@@ -20,7 +23,7 @@ impl HubFailure for UnusedError {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated!)]
 async fn short_deadline_does_not_cause_fallback_for_others() {
     let bed = ResolverBed::start(2).await;
     bed.directory.put("d-1", Some("hub-1"));
@@ -34,7 +37,7 @@ async fn short_deadline_does_not_cause_fallback_for_others() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated!)]
 async fn short_deadline_does_not_back_off_node() {
     let bed = ResolverBed::start(2).await;
     bed.directory.put("d-1", Some("hub-1"));
@@ -51,12 +54,12 @@ async fn short_deadline_does_not_back_off_node() {
     assert!(total >= 4 && difference <= 1, "expected round-robin, got {calls:?}");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated!)]
 async fn read_through_does_not_block_other_lookups() {
     let bed = ResolverBed::start(1).await;
     bed.directory.put("d-1", Some("hub-1"));
-    bed.directory.read_through_ms.store(600_000, Ordering::SeqCst);
-    let resolver = bed.patient_resolver();
+    bed.directory.read_through_ms.store(1_500, Ordering::SeqCst);
+    let resolver = bed.resolver(ResolverOptions::default());
     let mut unknown = JoinSet::new();
     for n in 0..4 {
         let resolver = resolver.clone();
@@ -65,13 +68,17 @@ async fn read_through_does_not_block_other_lookups() {
     while bed.nodes[0].lookups.load(Ordering::SeqCst) < 4 {
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
+    let started = Instant::now();
     for _ in 0..20 {
         assert_eq!(resolver.resolve("d-1").await.unwrap().source, Source::Linearizable);
     }
-    assert!(unknown.try_join_next().is_none(), "the lookups have waited for a read-through");
+    assert_eq!(started.elapsed(), Duration::ZERO);
+    while let Some(response) = unknown.join_next().await {
+        assert_matches!(response.unwrap(), Err(ResolveError::NoHub(NoHub { confirmed: true, .. })));
+    }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated!)]
 async fn slow_read_through_is_not_an_outage() {
     let bed = ResolverBed::start(1).await;
     bed.directory.put("d-1", Some("hub-1"));
@@ -82,7 +89,7 @@ async fn slow_read_through_is_not_an_outage() {
     assert_eq!(resolver.resolve("d-1").await.unwrap().source, Source::Linearizable);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated!)]
 async fn read_through_that_times_out_does_not_blame_the_cluster() {
     let bed = ResolverBed::start(1).await;
     bed.directory.read_through_ms.store(600_000, Ordering::SeqCst);
@@ -92,7 +99,7 @@ async fn read_through_that_times_out_does_not_blame_the_cluster() {
     assert_eq!(error.api_error().unwrap().reason(), "DEVICE_UNVERIFIED");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated!)]
 async fn caller_that_stops_waiting_learns_that_the_quorum_is_lost() {
     let bed = ResolverBed::start(1).await;
     bed.directory.set_quorum(false);
@@ -102,7 +109,7 @@ async fn caller_that_stops_waiting_learns_that_the_quorum_is_lost() {
     assert_eq!(error.api_error().unwrap().reason(), "NO_QUORUM");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated!)]
 async fn partitioned_node_is_avoided() {
     let bed = ResolverBed::start(3).await;
     bed.directory.put("d-1", Some("hub-1"));
@@ -115,7 +122,7 @@ async fn partitioned_node_is_avoided() {
     assert!((1..=10).contains(&calls) && retries <= 10, "{calls} of 300, {retries} retries");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated!)]
 async fn not_found_does_not_wait_for_hung_hedge() {
     let bed = ResolverBed::start(2).await;
     bed.nodes[0].delay_ms.store(50, Ordering::SeqCst);
@@ -130,7 +137,7 @@ async fn not_found_does_not_wait_for_hung_hedge() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated!)]
 async fn consistency_levels_have_independent_breakers() {
     let bed = ResolverBed::start(1).await;
     bed.directory.put("d-1", Some("hub-1"));

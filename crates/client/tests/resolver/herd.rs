@@ -1,9 +1,11 @@
 //! Tests that an outage does not cause a thundering herd.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use berth_client::{Client, Options, Resolver, ResolverOptions, Source};
+use berth_sim::{apply, simulated};
 use tokio::task::JoinSet;
+use tokio::time::Instant;
 
 use crate::test_bed::{ResolverBed, fast_fallback, fast_options};
 
@@ -15,7 +17,7 @@ fn busiest_second(request_times: &[Instant]) -> usize {
     (0..request_times.len()).map(within).max().unwrap_or(0)
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated!)]
 async fn callers_share_one_probe_during_outage() {
     let bed = ResolverBed::start(1).await;
     bed.directory.put("d-1", Some("hub-1"));
@@ -37,7 +39,7 @@ async fn callers_share_one_probe_during_outage() {
     assert!((calls as f64) < 8.0 + 4.0 * seconds, "{calls} calls in {seconds} s");
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn probes_do_not_count_as_retries() {
     let bed = ResolverBed::start(1).await;
     bed.directory.set_quorum(false);
@@ -54,13 +56,12 @@ async fn probes_do_not_count_as_retries() {
     assert_eq!(resolver.stats().repeats, repeats);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated!)]
 async fn thousand_clients_recover_without_herd() {
     check_recovery(1_000).await;
 }
 
-/// With only 100 clients, CPU speed cannot be what limits the request rate.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated!)]
 async fn hundred_clients_recover_without_herd() {
     check_recovery(100).await;
 }
@@ -72,8 +73,7 @@ async fn check_recovery(client_count: usize) {
     let addresses = bed.addresses();
     let mut clients = JoinSet::new();
     for _ in 0..client_count {
-        // The deadline covers the CPU time of all clients on a busy machine.
-        let options = Options { connections: 1, deadline: Duration::from_secs(120), ..Options::default() };
+        let options = Options { connections: 1, deadline: Duration::from_secs(10), ..Options::default() };
         let client = Client::connect(&addresses, options).unwrap();
         let options = ResolverOptions { last_resort: Source::Linearizable, ..ResolverOptions::default() };
         let resolver = Resolver::new(client, options).unwrap();

@@ -1,10 +1,9 @@
 //! A TCP proxy between a client and a node, which a test can cut.
 
 use std::net::SocketAddr;
-use std::sync::atomic::{AtomicU16, Ordering};
 
+use berth_host::net::{TcpListener, TcpStream};
 use tokio::io::copy_bidirectional;
-use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::task::{JoinHandle, JoinSet};
 
 /// Cutting the link closes its connections and refuses new ones.
@@ -15,12 +14,8 @@ pub struct Link {
 }
 
 impl Link {
-    pub async fn new(target: SocketAddr) -> Self {
-        // Use a unique loopback address, so that no other test takes the port while the link is cut.
-        static HOSTS: AtomicU16 = AtomicU16::new(1);
-        let [high, low] = HOSTS.fetch_add(1, Ordering::Relaxed).to_be_bytes();
-        let listener = TcpListener::bind(SocketAddr::from(([127, 1, high, low], 0))).await.unwrap();
-        let address = listener.local_addr().unwrap();
+    pub fn new(target: SocketAddr) -> Self {
+        let (listener, address) = listen();
         Self { address, target, forwarding: Some(tokio::spawn(forward(listener, target))) }
     }
 
@@ -38,10 +33,8 @@ impl Link {
 
     pub fn restore(&mut self) {
         if self.is_cut() {
-            let socket = TcpSocket::new_v4().unwrap();
-            socket.set_reuseaddr(true).unwrap();
-            socket.bind(self.address).unwrap();
-            self.forwarding = Some(tokio::spawn(forward(socket.listen(1_024).unwrap(), self.target)));
+            let listener = TcpListener::bind(self.address).unwrap();
+            self.forwarding = Some(tokio::spawn(forward(listener, self.target)));
         }
     }
 }
@@ -54,14 +47,19 @@ impl Drop for Link {
     }
 }
 
+pub fn listen() -> (TcpListener, SocketAddr) {
+    let listener = TcpListener::bind(SocketAddr::from(([127, 0, 0, 1], 0))).unwrap();
+    let address = listener.local_addr().unwrap();
+    (listener, address)
+}
+
 async fn forward(listener: TcpListener, target: SocketAddr) {
     // Aborting this task drops the set, which closes every connection.
     let mut connections = JoinSet::new();
     loop {
         let Ok((mut inbound, _)) = listener.accept().await else { return };
         connections.spawn(async move {
-            let Ok(mut outbound) = TcpStream::connect(target).await else { return };
-            let _ = (inbound.set_nodelay(true), outbound.set_nodelay(true));
+            let Ok(mut outbound) = TcpStream::connect(&[target]).await else { return };
             let _ = copy_bidirectional(&mut inbound, &mut outbound).await;
         });
         while connections.try_join_next().is_some() {}

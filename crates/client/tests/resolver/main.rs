@@ -1,4 +1,5 @@
-//! Tests the resolver against a mock cluster.
+//! Tests the resolver against a mock cluster, on a simulated machine.
+#![cfg(debug_assertions)]
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "a test fails by panicking")]
 
 mod backoff;

@@ -4,6 +4,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use berth_client::{ApiError, Client, Error, Resolver, local, v1};
+use berth_sim::{apply, simulated};
 use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, join_all};
 
@@ -95,7 +96,7 @@ fn hubs(names: &[&str]) -> Vec<Option<String>> {
     names.iter().map(|name| (*name != "none").then(|| (*name).to_owned())).collect()
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn callers_share_a_call_and_get_their_own_rows() {
     for path in PATHS {
         let busy = Busy::start(path).await;
@@ -107,7 +108,7 @@ async fn callers_share_a_call_and_get_their_own_rows() {
     }
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn caller_does_not_join_a_call_that_was_sent() {
     for path in PATHS {
         let busy = Busy::start(path).await;
@@ -120,7 +121,7 @@ async fn caller_does_not_join_a_call_that_was_sent() {
     }
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn list_with_an_invalid_id_is_sent_alone() {
     for path in PATHS {
         let busy = Busy::start(path).await;
@@ -131,7 +132,7 @@ async fn list_with_an_invalid_id_is_sent_alone() {
     }
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn cancelled_caller_leaves_the_call_to_the_others() {
     for path in PATHS {
         let busy = Busy::start(path).await;
@@ -143,7 +144,7 @@ async fn cancelled_caller_leaves_the_call_to_the_others() {
     }
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn each_caller_keeps_its_deadline() {
     for path in PATHS {
         let busy = Busy::start(path).await;
@@ -156,7 +157,7 @@ async fn each_caller_keeps_its_deadline() {
     }
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn caller_whose_deadline_comes_first_learns_the_cause() {
     for path in PATHS {
         let busy = Busy::start(path).await;
@@ -168,7 +169,7 @@ async fn caller_whose_deadline_comes_first_learns_the_cause() {
     }
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn weaker_lookup_keeps_its_consistency() {
     let busy = Busy::start(Path::BatchLookup).await;
     busy.bed.directory.set_quorum(false);
@@ -178,7 +179,7 @@ async fn weaker_lookup_keeps_its_consistency() {
     assert_eq!(weaker.await.unwrap(), hubs(&["hub-3"]));
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn single_lookup_does_not_wait_behind_lists() {
     let busy = Busy::start(Path::ResolveMany).await;
     busy.release();
@@ -187,7 +188,7 @@ async fn single_lookup_does_not_wait_behind_lists() {
     busy.wait_for_call(&["d-3"]).await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn list_is_not_split_between_calls() {
     let busy = Busy::start(Path::BatchLookup).await;
     let lists = ["d-1", "d-2", "d-3"].map(|id| vec![id; 400]);

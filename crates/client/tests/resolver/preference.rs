@@ -4,6 +4,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use berth_client::{Client, Options, bounded, linearizable, local, v1};
+use berth_sim::{apply, simulated};
 
 use crate::link::Link;
 use crate::test_bed::{ResolverBed, fast_options};
@@ -47,7 +48,7 @@ async fn wait_for_return(bed: &ResolverBed, client: &Client) {
     }
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn steady_lookups_stay_at_the_endpoint() {
     let bed = ResolverBed::start(3).await;
     let client = without_hedges(&bed).await;
@@ -56,7 +57,7 @@ async fn steady_lookups_stay_at_the_endpoint() {
     }
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn linearizable_lookup_that_waits_for_other_regions_is_not_hedged_there() {
     let bed = ResolverBed::start(3).await;
     let client = connect(&bed, &bed.addresses()[..1], Duration::from_millis(1)).await;
@@ -65,7 +66,7 @@ async fn linearizable_lookup_that_waits_for_other_regions_is_not_hedged_there() 
     assert_eq!(far_calls(&bed), 0);
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn retry_goes_to_the_other_endpoint() {
     let mut bed = ResolverBed::start(4).await;
     let client = connect(&bed, &bed.addresses()[..2], Duration::from_secs(600)).await;
@@ -76,7 +77,7 @@ async fn retry_goes_to_the_other_endpoint() {
     assert_eq!(bed.nodes[1].calls(), 6);
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn lookups_leave_a_dead_endpoint_and_return() {
     let mut bed = ResolverBed::start(3).await;
     let client = without_hedges(&bed).await;
@@ -90,18 +91,18 @@ async fn lookups_leave_a_dead_endpoint_and_return() {
     assert_stays_near(&bed, &client, local()).await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn hedges_get_past_a_frozen_endpoint_and_its_advertised_address() {
     for consistency in [local(), linearizable()] {
         let bed = ResolverBed::start(2).await;
-        let proxy = Link::new(bed.links[0].address).await;
+        let proxy = Link::new(bed.links[0].address);
         let client = connect(&bed, &[proxy.address.to_string()], Duration::from_millis(10)).await;
         bed.nodes[0].delay_ms.store(FROZEN_MS, Ordering::SeqCst);
         client.lookup("d-1", consistency).await.unwrap();
     }
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn isolated_endpoint_loses_only_the_reads_that_it_refuses() {
     let bed = ResolverBed::start(3).await;
     let client = without_hedges(&bed).await;
@@ -114,7 +115,7 @@ async fn isolated_endpoint_loses_only_the_reads_that_it_refuses() {
     }
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn local_reads_leave_a_stale_endpoint_for_a_fresh_one() {
     let bed = ResolverBed::start(3).await;
     let client = connect(&bed, &bed.addresses()[..2], Duration::from_secs(600)).await;
@@ -125,7 +126,7 @@ async fn local_reads_leave_a_stale_endpoint_for_a_fresh_one() {
     assert_eq!([bed.nodes[0].calls(), bed.nodes[1].calls()], [1, 5]);
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn local_reads_stay_at_the_only_endpoint_while_it_is_stale() {
     let bed = ResolverBed::start(3).await;
     let client = without_hedges(&bed).await;
@@ -133,7 +134,7 @@ async fn local_reads_stay_at_the_only_endpoint_while_it_is_stale() {
     assert_stays_near(&bed, &client, local()).await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn local_reads_in_a_cut_off_region_wait_for_no_other_node() {
     let bed = ResolverBed::start(3).await;
     let client = without_hedges(&bed).await;

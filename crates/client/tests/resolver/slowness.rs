@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use berth_client::v1::OperationKind;
 use berth_client::{Call, HubFailure, HubFailureKind, Options, Resolved, Resolver, ResolverOptions};
+use berth_sim::{apply, simulated};
 use proptest::prelude::*;
 use proptest::strategy::ValueTree;
 use proptest::test_runner::{Config, RngSeed, TestRunner};
@@ -175,7 +176,7 @@ fn case() -> impl Strategy<Value = (Duration, Vec<(Step, Caller, &'static str)>)
     (patience, prop::collection::vec((step, caller, prop::sample::select(&DEVICES)), 2..6))
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn callers_follow_devices_under_delays_and_outages() {
     let tasks = tokio::task::LocalSet::new();
     let mut cases = JoinSet::new();

@@ -3,21 +3,25 @@
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use berth_client::{Client, Options, Resolver, ResolverOptions, Source, v1};
 use berth_core::Revision;
+use berth_host::net::TcpListener;
 use berth_proto::error::ApiError;
 use berth_proto::token::ReadToken;
 use berth_proto::v1::cluster_service_server::ClusterServiceServer;
 use berth_proto::v1::consistency::Level;
 use berth_proto::v1::lookup_service_server::{LookupService, LookupServiceServer};
+use futures_util::{Stream, stream};
+use tokio::io::{DuplexStream, copy_bidirectional, duplex};
 use tokio::sync::watch;
-use tokio_stream::wrappers::{ReceiverStream, TcpListenerStream};
+use tokio::time::Instant;
+use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 use tower::Service;
 
-use crate::link::Link;
+use crate::link::{Link, listen};
 use crate::status::MockStatus;
 
 /// One version of a device's mapping.
@@ -388,7 +392,7 @@ impl LookupService for MockNode {
             _ => v1::ReportFinding::Confirmed,
         };
         let now = self.directory.mapping_at(&request.device_id, u64::MAX).unwrap();
-        let time = Some((std::time::SystemTime::now() - now.since.elapsed()).into());
+        let time = Some((berth_host::now() - now.since.elapsed()).into());
         let evidence = Some(v1::Evidence { time, ..Default::default() });
         let found = v1::LookupResult { evidence, ..Self::found(now) };
         let retry_after = Duration::from_secs(self.directory.report_again_secs.load(Ordering::SeqCst));
@@ -432,8 +436,8 @@ impl ResolverBed {
         let (mut nodes, mut links) = (Vec::new(), Vec::new());
         for _ in 0..count {
             let node = MockNode::new(&directory);
-            let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-            links.push(Link::new(listener.local_addr().unwrap()).await);
+            let (listener, address) = listen();
+            links.push(Link::new(address));
             let mock = node.clone();
             let router = tower::service_fn(move |request: http::Request<tonic::body::Body>| {
                 match request.uri().path().starts_with("/berth.v1.LookupService/") {
@@ -441,8 +445,8 @@ impl ResolverBed {
                     false => ClusterServiceServer::new(mock.status.clone()).call(request),
                 }
             });
-            let server = tonic::transport::Server::builder()
-                .serve_with_incoming(router, TcpListenerStream::new(listener));
+            let server =
+                tonic::transport::Server::builder().serve_with_incoming(router, connections(listener));
             tokio::spawn(server);
             nodes.push(node);
         }
@@ -472,6 +476,16 @@ impl ResolverBed {
     pub fn calls(&self) -> u64 {
         self.nodes.iter().map(MockNode::calls).sum()
     }
+}
+
+/// tonic serves only streams that it knows, so each connection passes through one.
+fn connections(listener: TcpListener) -> impl Stream<Item = std::io::Result<DuplexStream>> {
+    stream::unfold(listener, async |listener| {
+        let (mut socket, _) = listener.accept().await.ok()?;
+        let (mut near, far) = duplex(1 << 16);
+        tokio::spawn(async move { copy_bidirectional(&mut socket, &mut near).await });
+        Some((Ok(far), listener))
+    })
 }
 
 /// Returns client options with short timeouts.

@@ -4,6 +4,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use berth_client::{Client, Options, ResolveError, Resolver, ResolverOptions, Source, at_least, local};
+use berth_sim::{apply, simulated};
 
 use crate::test_bed::{ResolverBed, fast_fallback, fast_options};
 
@@ -18,7 +19,7 @@ async fn start_lagging_node() -> (ResolverBed, Resolver) {
     (bed, resolver)
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated!)]
 async fn at_least_never_falls_back_below_token() {
     let (bed, resolver) = start_lagging_node().await;
     bed.directory.put("d-1", Some("hub-2"));
@@ -36,7 +37,7 @@ async fn at_least_never_falls_back_below_token() {
 }
 
 /// One address belongs to another cluster, in which the devices have different hubs or do not exist.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated!)]
 async fn foreign_cluster_responses_are_ignored() {
     let (bed, other) = (ResolverBed::start(2).await, ResolverBed::start(1).await);
     other.directory.cluster.store(1, Ordering::SeqCst);
@@ -55,13 +56,14 @@ async fn foreign_cluster_responses_are_ignored() {
     // The client tries the foreign node again after a pause.
     let probed = async {
         while other.calls() == 0 {
+            tokio::time::sleep(Duration::from_millis(10)).await;
             assert_eq!(resolver.resolve("d-1").await.unwrap().hub, "hub-1");
         }
     };
     tokio::time::timeout(Duration::from_secs(60), probed).await.unwrap();
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated!)]
 async fn error_names_the_foreign_cluster_if_only_it_answers() {
     let mut bed = ResolverBed::start(3).await;
     bed.directory.put("d-1", Some("hub-1"));
@@ -74,7 +76,7 @@ async fn error_names_the_foreign_cluster_if_only_it_answers() {
     assert!(error.to_string().contains("another cluster"), "{error}");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated!)]
 async fn advertised_addresses_of_another_cluster_get_no_lookup() {
     let bed = ResolverBed::start(1).await;
     let other = ResolverBed::start(3).await;
@@ -91,7 +93,7 @@ async fn advertised_addresses_of_another_cluster_get_no_lookup() {
     assert!(error.to_string().contains("leads to cluster"), "{error}");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated!)]
 async fn client_follows_its_only_endpoint_to_a_new_cluster() {
     let bed = ResolverBed::start(3).await;
     bed.directory.put("d-1", Some("hub-1"));
@@ -106,7 +108,7 @@ async fn client_follows_its_only_endpoint_to_a_new_cluster() {
     assert_eq!(client.addresses(), bed.addresses()[0]);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated!)]
 async fn old_token_does_not_rewind_session() {
     let bed = ResolverBed::start(2).await;
     bed.directory.put("d-1", Some("hub-1"));
@@ -123,7 +125,7 @@ async fn old_token_does_not_rewind_session() {
 }
 
 /// After a "no hub" result, a client must never read the older mapping.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated!)]
 async fn not_found_advances_session() {
     let (bed, resolver) = start_lagging_node().await;
     bed.directory.put("d-1", None);
@@ -135,14 +137,13 @@ async fn not_found_advances_session() {
     resolver.resolve("d-1").await.unwrap_err();
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated!)]
 async fn restore_clears_last_known_cache() {
     let mut bed = ResolverBed::start(1).await;
     bed.directory.put("d-1", Some("hub-1"));
     let client = bed.client(Options { deadline: Duration::from_secs(1), ..fast_options() });
     let resolver = Resolver::new(client.clone(), fast_fallback()).unwrap();
-    // A slow lookup would start a fallback read, which could fill the cache again after the restore.
-    resolver.with_last_resort(Source::Linearizable).resolve("d-1").await.unwrap();
+    resolver.resolve("d-1").await.unwrap();
     // The revision and the low 16 bits of the epoch stay the same, and the resolver makes no call itself.
     bed.directory.restore_epoch.store(0x6b00_0000, Ordering::SeqCst);
     client.lookup("d-1", None).await.unwrap();
@@ -151,7 +152,7 @@ async fn restore_clears_last_known_cache() {
     resolver.resolve("d-1").await.unwrap_err();
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated!)]
 async fn cache_file_keeps_restore_epoch() {
     let (restored, superseded) = (ResolverBed::start(1).await, ResolverBed::start(1).await);
     restored.directory.restore_epoch.store(1_800_000_000, Ordering::SeqCst);

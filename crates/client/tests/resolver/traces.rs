@@ -2,18 +2,19 @@
 
 use std::sync::atomic::Ordering;
 
-use berth_client::in_trace;
+use berth_client::{ResolverOptions, in_trace};
+use berth_sim::{apply, simulated};
 use tokio::task::JoinSet;
 
 use crate::test_bed::ResolverBed;
 
 const TRACE: &str = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01";
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated!)]
 async fn nodes_receive_caller_trace_context() {
     let bed = ResolverBed::start(1).await;
     bed.directory.put("d-1", Some("hub-1"));
-    let resolver = bed.patient_resolver();
+    let resolver = bed.resolver(ResolverOptions::default());
     in_trace(Some(TRACE), resolver.resolve("d-1")).await.unwrap();
     for no_trace in [None, Some("no\nheader")] {
         in_trace(no_trace, resolver.resolve("d-1")).await.unwrap();
