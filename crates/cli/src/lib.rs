@@ -23,12 +23,13 @@ mod usage;
 
 use std::ffi::OsString;
 use std::io::Write;
+use std::pin::Pin;
 use std::process::ExitCode;
 use std::time::Duration;
 
 pub use args::full_command;
 use args::{Cli, Command};
-use berth_commands::failure::{self, EXIT_DONE, EXIT_USAGE, Failure};
+use berth_commands::failure::{EXIT_DONE, EXIT_USAGE, Failure};
 use berth_commands::logging;
 use berth_commands::screen::{self, Screen, StderrHandle};
 #[cfg(feature = "lab")]
@@ -64,28 +65,41 @@ where
     execute(Cli::from_args(args), out, err, false)
 }
 
+/// Like [`run_with`], but on the caller's runtime, so that a simulation can run a command.
+pub fn run_async(
+    args: Vec<String>,
+    out: Box<dyn Write + Send>,
+    err: Box<dyn Write + Send>,
+) -> Pin<Box<dyn Future<Output = u8>>> {
+    Box::pin(async {
+        let (cli, mut screen) = match open_screen(Cli::from_args(args), out, err) {
+            Ok(opened) => opened,
+            Err(code) => return code,
+        };
+        run(cli, &mut screen).await.unwrap_or_else(|failure| report(&failure, false, &mut screen))
+    })
+}
+
 /// Not generic, so that the commands are compiled once in this crate instead of in each caller.
 fn execute(
     parsed: Result<Cli, clap::Error>,
     out: Box<dyn Write + Send>,
-    mut err: Box<dyn Write + Send>,
+    err: Box<dyn Write + Send>,
     may_ask: bool,
 ) -> u8 {
-    let mut cli = match parsed {
-        Ok(cli) => cli,
-        Err(usage) => {
-            let (mut stream, code) = if usage.use_stderr() { (err, EXIT_USAGE) } else { (out, EXIT_DONE) };
-            // A closed pipe is not an error when printing help.
-            let _ = write!(stream, "{}", berth_io::terminal::escape_lines(&usage.render().to_string()));
-            let _ = stream.flush();
-            return code;
-        }
+    let (cli, mut screen) = match open_screen(parsed, out, err) {
+        Ok(opened) => opened,
+        Err(code) => return code,
     };
+    screen.may_ask = may_ask;
     let runtime = match tokio::runtime::Builder::new_multi_thread().enable_all().build() {
         Ok(runtime) => runtime,
         Err(error) => {
-            let _ = writeln!(err, "berth: cannot start the runtime: {error}");
-            return failure::EXIT_REFUSED;
+            return report(
+                &Failure::refused(format!("cannot start the runtime: {error}")),
+                false,
+                &mut screen,
+            );
         }
     };
     // A failed node logs while its tasks finish, and the fatal error must be the last line. Other commands
@@ -98,34 +112,58 @@ fn execute(
         Command::Gateway(args) => args.is_service(),
         _ => false,
     };
-    cli.common.stderr = StderrHandle::new(err);
-    cli.common.stderr.connection_flags.clone_from(&cli.connection_flags);
-    let mut screen = Screen::new(cli.common.output, out, cli.common.stderr.clone());
-    screen.may_ask = may_ask;
-    cli.warnings.iter().for_each(|warning| screen.print_diagnostic(&format!("warning: {warning}")));
-    let result = runtime.block_on(dispatch(cli, &mut screen)).and_then(|code| {
-        screen.print_closing()?;
-        Ok(code)
-    });
+    let result = runtime.block_on(run(cli, &mut screen));
     runtime.shutdown_timeout(shutdown_timeout);
     let is_stderr_blocked = !logging::flush();
     match result {
         Ok(code) => code,
         Err(failure) if is_stderr_blocked => failure.code,
-        Err(failure) => {
-            // Usage errors occur before logging starts.
-            if is_service && failure.code != EXIT_USAGE && !screen::stderr_is_terminal() {
-                screen.print_note(&logging::fatal_record(&failure.message));
-            } else if is_service && logging::is_journal() {
-                for line in format!("berth: {}", failure.message).lines() {
-                    screen.print_note(&format!("{}{line}", logging::ERROR_PREFIX));
-                }
-            } else if !failure.is_silent() {
-                screen.print_diagnostic(&failure.message);
-            }
-            failure.code
-        }
+        Err(failure) => report(&failure, is_service, &mut screen),
     }
+}
+
+/// Returns the exit code instead if the command line asks for help, or is wrong.
+fn open_screen(
+    parsed: Result<Cli, clap::Error>,
+    out: Box<dyn Write + Send>,
+    err: Box<dyn Write + Send>,
+) -> Result<(Cli, Screen), u8> {
+    let mut cli = match parsed {
+        Ok(cli) => cli,
+        Err(usage) => {
+            let (mut stream, code) = if usage.use_stderr() { (err, EXIT_USAGE) } else { (out, EXIT_DONE) };
+            // A closed pipe is not an error when printing help.
+            let _ = write!(stream, "{}", berth_io::terminal::escape_lines(&usage.render().to_string()));
+            let _ = stream.flush();
+            return Err(code);
+        }
+    };
+    cli.common.stderr = StderrHandle::new(err);
+    cli.common.stderr.connection_flags.clone_from(&cli.connection_flags);
+    let screen = Screen::new(cli.common.output, out, cli.common.stderr.clone());
+    Ok((cli, screen))
+}
+
+async fn run(cli: Cli, screen: &mut Screen) -> Result<u8, Failure> {
+    cli.warnings.iter().for_each(|warning| screen.print_diagnostic(&format!("warning: {warning}")));
+    let code = dispatch(cli, screen).await?;
+    screen.print_closing()?;
+    Ok(code)
+}
+
+/// Prints a failure, and returns its exit code.
+fn report(failure: &Failure, is_service: bool, screen: &mut Screen) -> u8 {
+    // Usage errors occur before logging starts.
+    if is_service && failure.code != EXIT_USAGE && !screen::stderr_is_terminal() {
+        screen.print_note(&logging::fatal_record(&failure.message));
+    } else if is_service && logging::is_journal() {
+        for line in format!("berth: {}", failure.message).lines() {
+            screen.print_note(&format!("{}{line}", logging::ERROR_PREFIX));
+        }
+    } else if !failure.is_silent() {
+        screen.print_diagnostic(&failure.message);
+    }
+    failure.code
 }
 
 async fn dispatch(cli: Cli, screen: &mut Screen) -> Result<u8, Failure> {

@@ -9,11 +9,12 @@ mod savings;
 mod steps;
 
 use std::cell::Cell;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use berth_client::{Client, v1};
 use berth_core::HubName;
 use clap::Args;
+use tokio::time::Instant;
 
 use self::azure::Azure;
 use self::report::Report;
@@ -103,7 +104,7 @@ pub async fn run(common: &GlobalArgs, args: DrillArgs, screen: &mut Screen) -> R
     let request = v1::GetScopeRequest { name: args.scope.clone(), consistency: None };
     let scope = client.get_scope(request).await?.scope.unwrap_or_default();
     let name = args.clean.clone();
-    let name = name.unwrap_or_else(|| format!("{NAME_PREFIX}{:0NAME_DIGITS$x}", rand::random::<u64>()));
+    let name = name.unwrap_or_else(|| format!("{NAME_PREFIX}{:0NAME_DIGITS$x}", berth_host::random::<u64>()));
     let azure = Azure::new(&args, &scope, &name).await?;
     let drill = Drill { name, args, client, azure, stderr: screen.stderr(), signal: Cell::new(None) };
     let is_clean_only = drill.args.clean.is_some();

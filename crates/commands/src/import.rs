@@ -18,14 +18,16 @@ mod unscoped;
 
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use berth_client::{ApiError, Client, Error, v1};
 use berth_core::{Rejection, counted};
+use berth_host::blocking_channel;
 use clap::{Args, ValueEnum};
 use futures_util::future::LocalBoxFuture;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, mpsc, watch};
+use tokio::time::Instant;
 
 use crate::device_list::{FileFormat, ListArgs, Skip, Warnings};
 use crate::failure::{EXIT_DONE, EXIT_NOT_FOUND, EXIT_REFUSED, Failure};
@@ -295,13 +297,13 @@ async fn run_import(
         writes.inspect(|writes| writes.lock().record(&client, revision, 0));
     }
     let reader = ChunkReader::new(source, args, Arc::clone(&tracker));
-    let (sender, parsed) = mpsc::channel(CHUNKS_AHEAD);
+    let (sender, parsed) = blocking_channel(CHUNKS_AHEAD);
     let (completed, chunks) = mpsc::channel(1);
     let forwarding = Box::pin(unless_stopped(stop, forward(parsed, completed, unscoped, label_sets), ()));
-    let (bad_line_sender, mut bad_lines) = mpsc::channel(BAD_LINES_AHEAD);
-    let reading = tokio::task::spawn_blocking(move || {
+    let (bad_line_sender, mut bad_lines) = blocking_channel(BAD_LINES_AHEAD);
+    let reading = berth_host::spawn_blocking(move || {
         // The receiver is dropped only when the command ends.
-        reader.run(&sender, &mut |line| drop(bad_line_sender.blocking_send(line)))
+        reader.run(&sender, &mut |line| _ = bad_line_sender.send(line))
     });
     let mut progress = Progress::new(if args.dry_run { "lines checked" } else { "lines imported" }, None);
     let ack_received = Arc::new(Notify::new());

@@ -3,10 +3,11 @@
 //! A terminal gets a bar. Any other stderr gets a plain line at most every five seconds, in table mode only.
 
 use std::collections::VecDeque;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use berth_io::terminal::escape;
 use indicatif::{ProgressBar, ProgressStyle};
+use tokio::time::Instant;
 
 use crate::screen::{Format, Screen, stderr_is_terminal};
 

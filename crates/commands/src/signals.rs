@@ -2,22 +2,24 @@
 
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
-pub struct Signals {
-    terminate: Signal,
-    interrupt: Signal,
-}
+/// A simulated process gets no signals.
+pub struct Signals(Option<[Signal; 2]>);
 
 impl Signals {
     /// Installs the handlers. The signals no longer terminate the process afterwards.
     pub fn new() -> std::io::Result<Self> {
-        Ok(Self { terminate: signal(SignalKind::terminate())?, interrupt: signal(SignalKind::interrupt())? })
+        if berth_host::is_simulated() {
+            return Ok(Self(None));
+        }
+        Ok(Self(Some([signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?])))
     }
 
     /// Waits for a signal and returns its name.
     pub async fn next(&mut self) -> &'static str {
+        let Some([terminate, interrupt]) = &mut self.0 else { return std::future::pending().await };
         tokio::select! {
-            _ = self.terminate.recv() => "SIGTERM",
-            _ = self.interrupt.recv() => "SIGINT",
+            _ = terminate.recv() => "SIGTERM",
+            _ = interrupt.recv() => "SIGINT",
         }
     }
 }

@@ -7,7 +7,6 @@ mod keys;
 mod order;
 
 use std::collections::BTreeMap;
-use std::time::Instant;
 
 use berth_azure::Relay;
 use berth_client::{Call, DeviceError, HubFailure as _, HubFailureKind, ResolveError, with_problem};
@@ -19,6 +18,7 @@ use futures_util::StreamExt as _;
 use http::{Method, Response};
 use http_body_util::BodyExt as _;
 use serde_json::{Value, json};
+use tokio::time::Instant;
 
 use crate::body::Payload;
 use crate::copies::Copies;
@@ -236,7 +236,7 @@ impl BulkCall<'_> {
 
     async fn locate(&self, pass: Pass, item: &BulkItem, deadline: Instant) -> Result<Destination, Unsent> {
         let device = item.device.as_str();
-        let lookup = tokio::time::timeout_at(deadline.into(), self.proxy.strict_resolver.resolve(device));
+        let lookup = tokio::time::timeout_at(deadline, self.proxy.strict_resolver.resolve(device));
         let timed_out = |_| {
             GatewayError::new(HubErrorCode::ServiceUnavailable, "the lookup timed out; the call did not run")
         };

@@ -3,7 +3,7 @@
 //! The caller's request goes to the identity that a read returns, so that hub checks `If-Match` and the body. The other
 //! identities are *copies* here, although the device may use one of them. They keep their own keys.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use berth_azure::Relay;
 use berth_azure::hub::{API_VERSION, MOVE_MARKER};
@@ -14,6 +14,7 @@ use futures_util::StreamExt as _;
 use http::header::{CONTENT_TYPE, IF_MATCH};
 use http::{HeaderMap, HeaderValue, Method};
 use serde_json::{Map, Value};
+use tokio::time::Instant;
 
 use crate::error::{GatewayError, HubErrorCode};
 use crate::hubs::HubError;

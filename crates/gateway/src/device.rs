@@ -4,7 +4,7 @@ mod identity;
 mod twin_write;
 
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use berth_azure::id::DeviceId;
 use berth_azure::{Relay, RelayedBody};
@@ -21,6 +21,7 @@ use http::header::IF_MATCH;
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Response, Uri};
 use parking_lot::Mutex;
 use serde::Deserialize;
+use tokio::time::Instant;
 
 use crate::body::Payload;
 use crate::diagnosis::FailureKind;

@@ -239,5 +239,5 @@ impl GatewayError {
 }
 
 pub(crate) fn new_tracking_id() -> String {
-    format!("{:032x}", rand::random::<u128>())
+    format!("{:032x}", berth_host::random::<u128>())
 }

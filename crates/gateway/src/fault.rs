@@ -1,10 +1,11 @@
 //! Tells the failures that an operator must fix from those that concern one device or one request.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use berth_azure::AzureError;
 use berth_client::{ApiError, Error};
 use parking_lot::Mutex;
+use tokio::time::Instant;
 
 use crate::hubs::HubError;
 

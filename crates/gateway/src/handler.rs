@@ -2,7 +2,7 @@
 
 use std::pin::pin;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use berth_client::{ApiError, in_trace, with_problem};
 use berth_edge::call_log;
@@ -12,6 +12,7 @@ use berth_frontend::buffers::{BodyError, Buffers};
 use http::{HeaderMap, Request, Response};
 use hyper::body::Incoming;
 use tokio::sync::Semaphore;
+use tokio::time::Instant;
 use tracing::Instrument as _;
 
 use crate::body::{Payload, ResponseBody};

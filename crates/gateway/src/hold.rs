@@ -1,10 +1,11 @@
 //! The gateway's part in holding twin writes, messages and new modules while their hub could lose them. The leader
 //! decides, except for a device that lookups give no hub, and for a module at a hub that its device is leaving.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use berth_client::v1::{GetResponse, OperationKind};
 use berth_client::{ApiError, Call, Error, Resolved};
+use tokio::time::Instant;
 
 use crate::device::is_between_hubs;
 use crate::diagnosis::{FailureKind, for_apps};

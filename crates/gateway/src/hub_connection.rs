@@ -1,13 +1,14 @@
 //! The AMQP connection to one hub. It opens on first use, and again on the first use after a failure.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use berth_amqp::{Client, ClientError, Condition, FeedbackReceiver, Message, SendError};
 use berth_azure::{Secret, hub};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 use tokio::task::JoinSet;
+use tokio::time::Instant;
 
 use crate::diagnosis::{Diagnosis, FailureKind};
 use crate::fault::{Fault, TIMEOUT_MIN, WarningLimit};

@@ -1,6 +1,6 @@
 //! Finds a device's identity when the directory has no hub for it, or names a hub that does not have it.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use berth_azure::hub::API_VERSION;
 use berth_azure::id::DeviceId;
@@ -12,6 +12,7 @@ use futures_util::future::BoxFuture;
 use futures_util::{FutureExt as _, StreamExt as _, TryStreamExt as _, stream};
 use http::{HeaderMap, Method};
 use http_body_util::BodyExt as _;
+use tokio::time::Instant;
 
 use crate::diagnosis::FailureKind;
 use crate::error::{GatewayError, HubErrorCode, SHED_RETRY_AFTER};
@@ -144,7 +145,7 @@ impl Proxy {
             self.missed_ids.forget(device);
             return found.await;
         }
-        self.missed_ids.search(device, search.arrived.into(), search.deadline.into(), found).await
+        self.missed_ids.search(device, search.arrived.into(), search.deadline, found).await
     }
 
     /// A search needs no permit if there is only one hub, or for a message, which the credit of its link limits.
@@ -160,7 +161,7 @@ impl Proxy {
         let permit = match operation {
             // The SDKs retry a call after 429, but return the error of a bulk item as a result.
             Operation::BulkUpdate | Operation::RenewKeys => {
-                tokio::time::timeout_at(deadline.into(), pools.acquire_for_search(operation)).await.ok()
+                tokio::time::timeout_at(deadline, pools.acquire_for_search(operation)).await.ok()
             }
             _ => pools.try_acquire_for_search(operation),
         };

@@ -8,7 +8,7 @@
 mod parent;
 
 use std::collections::BTreeSet;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use berth_azure::Relay;
 use berth_azure::hub::API_VERSION;
@@ -19,6 +19,7 @@ use berth_core::{ObjectKind, Rejection};
 use http::{HeaderMap, HeaderValue, Method, Response, StatusCode, header::IF_MATCH};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
+use tokio::time::Instant;
 
 use crate::body::Payload;
 use crate::error::{GatewayError, HubErrorCode};
@@ -103,7 +104,7 @@ impl Proxy {
                     return Ok(Some(CreationTurn { creations: &self.creations, devices }));
                 }
             }
-            if tokio::time::timeout_at(deadline.into(), finished).await.is_err() {
+            if tokio::time::timeout_at(deadline, finished).await.is_err() {
                 let message = "another call is still creating the device; the call did not run";
                 return Err(GatewayError::new(HubErrorCode::ServiceUnavailable, message));
             }

@@ -1,6 +1,6 @@
 //! Authorizes calls against the gateway's own shared access policies, which work like those of an IoT hub.
 
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 use berth_auth::token::entra::{EntraSelector, GROUPS_OMITTED};
 use berth_azure::id::HostName;
@@ -87,7 +87,7 @@ impl Authorizer {
         permission: Permission,
         segments: &[&str],
     ) -> Result<String, GatewayError> {
-        let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+        let since_epoch = berth_host::since_epoch();
         self.check_at(headers, permission, segments, since_epoch)
     }
 

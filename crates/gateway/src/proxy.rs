@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use berth_azure::{Relay, RelayedBody};
 use berth_client::v1::{AcceptState, GetCapacityRequest, Usage};
@@ -11,6 +11,7 @@ use berth_edge::failure_log::LineLimit;
 use bytes::Bytes;
 use http::{HeaderMap, Method, Response, Uri};
 use serde_json::{Map, Value};
+use tokio::time::Instant;
 
 use crate::body::Payload;
 use crate::config::PlacementConfig;

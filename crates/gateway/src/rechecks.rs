@@ -2,7 +2,7 @@
 //!
 //! Without this, a disabled device would stay `ASSIGNED` until the next sweep, and an evacuation would let it in again.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use berth_azure::id::DeviceId;
 use berth_client::Client;
@@ -11,6 +11,7 @@ use berth_client::v1::{
 };
 use futures_util::{StreamExt as _, stream};
 use tokio::sync::{Semaphore, mpsc};
+use tokio::time::Instant;
 
 use crate::copies::Change;
 use crate::proxy::Proxy;

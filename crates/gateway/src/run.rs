@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use berth_auth::tls::Tls;
 use berth_client::{Client, Options, Resolver, ResolverOptions, Source};
@@ -14,6 +14,7 @@ use http_body_util::{Either, Full};
 use prometheus_client::metrics::gauge::Gauge;
 use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinHandle;
+use tokio::time::Instant;
 
 use crate::config::{AmqpListen, Config};
 use crate::entra::TokenValidator;

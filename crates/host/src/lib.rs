@@ -27,7 +27,7 @@ use rand::distr::uniform::{SampleRange, SampleUniform};
 use rand::distr::{Distribution, StandardUniform};
 use uuid::Uuid;
 
-pub use self::threads::{Threads, block_in_place, spawn_blocking};
+pub use self::threads::{BlockingSender, Threads, block_in_place, blocking_channel, spawn_blocking};
 
 /// Returns true if this thread runs a simulation. Its code must then wait for any job that it gives to another thread.
 #[inline]

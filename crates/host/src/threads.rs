@@ -4,12 +4,33 @@ use std::io;
 use std::time::Duration;
 
 use tokio::runtime::{Builder, Handle, Runtime};
+use tokio::sync::mpsc::{self, Receiver, Sender};
 use tokio::task::JoinHandle;
 
 /// Like [`tokio::task::spawn_blocking`]. `work` must not wait for a task.
 pub fn spawn_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> JoinHandle<T> {
     simulate!(_ => tokio::spawn(async { work() }));
     tokio::task::spawn_blocking(work)
+}
+
+/// Returns a channel from a job of [`spawn_blocking`] to a task.
+///
+/// A simulated job cannot wait for the task, so its channel has no limit.
+pub fn blocking_channel<T>(capacity: usize) -> (BlockingSender<T>, Receiver<T>) {
+    let capacity = if crate::is_simulated() { tokio::sync::Semaphore::MAX_PERMITS } else { capacity };
+    let (sender, receiver) = mpsc::channel(capacity);
+    (BlockingSender(sender), receiver)
+}
+
+#[derive(Debug)]
+pub struct BlockingSender<T>(Sender<T>);
+
+impl<T> BlockingSender<T> {
+    /// Waits for room. Returns false if the receiver is gone.
+    pub fn send(&self, value: T) -> bool {
+        simulate!(_ => self.0.try_send(value).is_ok());
+        self.0.blocking_send(value).is_ok()
+    }
 }
 
 /// Like [`tokio::task::block_in_place`].

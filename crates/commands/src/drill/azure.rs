@@ -74,8 +74,9 @@ impl Azure {
         let hub = |name| hub_client(&client, &loader, name, args);
         let (id, device_id) = (RegistrationId::new(name)?, DeviceId::new(name)?);
         // 64 hexadecimal digits are also a base64 key.
-        let new_key =
-            || Secret::new(format!("{:032x}{:032x}", rand::random::<u128>(), rand::random::<u128>()));
+        let new_key = || {
+            Secret::new(format!("{:032x}{:032x}", berth_host::random::<u128>(), berth_host::random::<u128>()))
+        };
         let key = new_key();
         let mut device_key = SharedKey::decode(&key).map_err(|error| Failure::refused(error.to_string()))?;
         if args.group {

@@ -1,7 +1,5 @@
 //! Removes what a drill has created. It needs only the drill's name, so it also serves `--clean`.
 
-use std::time::Instant;
-
 use berth_azure::IfMatch;
 use berth_azure::dps::RegistrationStatus;
 use berth_client::v1;
@@ -9,6 +7,7 @@ use berth_core::risk::RiskKinds;
 use berth_json::migration::number;
 use berth_ops::action::{Action, Context, RollbackInput};
 use berth_ops::read;
+use tokio::time::Instant;
 use v1::MigrationVerb;
 
 use super::{Drill, REASON, has_ended, next_poll};

@@ -1,12 +1,12 @@
 //! Finds out whether DPS allows cheaper moves. No answer makes a move unsafe, so none changes the exit code.
 
 use std::fmt;
-use std::time::Instant;
 
 use berth_azure::AzureError;
 use berth_azure::dps::BulkMode;
 use futures_util::future::LocalBoxFuture;
 use serde_json::{Value, json};
+use tokio::time::Instant;
 
 use super::{Drill, next_poll};
 

@@ -1,6 +1,6 @@
 //! The steps that move the drill's device and compare Azure's behaviour with the assumptions.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use berth_azure::dps::{IndividualEnrollment, RegistrationStatus};
 use berth_azure::hub::{Identity, MOVE_MARKER, QUEUED_CONDITION};
@@ -12,6 +12,7 @@ use berth_core::risk::RiskKinds;
 use berth_json::migration::number;
 use berth_ops::read;
 use serde_json::Value;
+use tokio::time::Instant;
 
 use super::azure::{Hub, INITIAL_TAG, lacks_twins};
 use super::report::{self, Assumption, Findings};

@@ -6,10 +6,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use berth_client::{CHUNK_ROWS_MAX, v1};
+use berth_host::BlockingSender;
 use parking_lot::Mutex;
 use prost::Message;
 use serde::Serialize;
-use tokio::sync::mpsc;
 
 use super::line::ImportLine;
 use super::source::ImportSource;
@@ -124,7 +124,7 @@ impl ChunkReader {
     /// Reads the whole file, or up to the first bad line if `stop_on_error` is set.
     pub(super) fn run(
         mut self,
-        chunks: &mpsc::Sender<v1::ImportChunk>,
+        chunks: &BlockingSender<v1::ImportChunk>,
         on_bad_line: &mut dyn FnMut(BadLine),
     ) -> Result<ReadOutcome, Failure> {
         let mut chunk = ChunkBuilder { chunk_no: 1, ..Default::default() };
@@ -174,7 +174,7 @@ impl ChunkReader {
         Ok(line)
     }
 
-    fn send(&mut self, chunk: &mut ChunkBuilder, chunks: &mpsc::Sender<v1::ImportChunk>) -> bool {
+    fn send(&mut self, chunk: &mut ChunkBuilder, chunks: &BlockingSender<v1::ImportChunk>) -> bool {
         self.duplicates.extend(std::mem::take(&mut chunk.devices));
         let (chunk_no, lines, message) = chunk.take();
         if chunk_no < self.from_chunk {
@@ -182,7 +182,7 @@ impl ChunkReader {
             return true;
         }
         self.tracker.record_sent(chunk_no, lines);
-        chunks.blocking_send(message).is_ok()
+        chunks.send(message)
     }
 }
 
@@ -261,7 +261,7 @@ mod tests {
         let duplicates = DuplicateFilter::default();
         let reader =
             ChunkReader { source, tracker: Arc::clone(&tracker), stop_on_error, from_chunk, duplicates };
-        let (sender, mut receiver) = mpsc::channel(1_000);
+        let (sender, mut receiver) = berth_host::blocking_channel(1_000);
         let mut bad = Vec::new();
         let end = reader.run(&sender, &mut |line| bad.push(line)).unwrap();
         drop(sender);

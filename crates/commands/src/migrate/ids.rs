@@ -6,11 +6,11 @@ use std::sync::Arc;
 
 use berth_client::{STAGE_CHUNK_IDS_MAX, v1};
 use berth_core::{DeviceId, counted};
+use berth_host::BlockingSender;
 use berth_io::shell;
 use berth_json::migration::RefusedLine;
 use clap::Args;
 use parking_lot::Mutex;
-use tokio::sync::mpsc;
 
 use crate::device_list::{DeviceList, IdListArgs, NumberedLine, Purpose, Warnings};
 use crate::failure::Failure;
@@ -225,7 +225,7 @@ impl IdList {
     /// Stops if the channel closes.
     pub(super) fn send(
         &self,
-        chunks: &mpsc::Sender<v1::StageMigrationChunk>,
+        chunks: &BlockingSender<v1::StageMigrationChunk>,
         line_index: &LineIndex,
         mut on_invalid: impl FnMut(RefusedLine),
     ) -> Result<(), Failure> {
@@ -233,7 +233,7 @@ impl IdList {
         let mut is_open = true;
         let flush = |packed: &mut Vec<u8>| {
             let chunk = v1::StageMigrationChunk { packed_device_ids: std::mem::take(packed).into() };
-            chunks.blocking_send(chunk).is_ok()
+            chunks.send(chunk)
         };
         self.walk(|(line, id)| {
             match id {
@@ -326,7 +326,7 @@ mod tests {
     use super::*;
 
     fn sent(ids: &IdList) -> (Vec<usize>, Vec<RefusedLine>, LineIndex) {
-        let (sender, mut receiver) = mpsc::channel(1_000);
+        let (sender, mut receiver) = berth_host::blocking_channel(1_000);
         let (line_index, mut bad) = (LineIndex::default(), Vec::new());
         ids.send(&sender, &line_index, |line| bad.push(line)).unwrap();
         drop(sender);

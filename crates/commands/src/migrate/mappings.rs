@@ -4,7 +4,6 @@ use std::sync::Arc;
 
 use berth_client::{Client, v1};
 use futures_util::StreamExt;
-use tokio::sync::mpsc;
 
 use super::ids::{IdList, LineIndex};
 use crate::failure::Failure;
@@ -23,10 +22,10 @@ pub(crate) async fn for_each(
 ) -> Result<(), Failure> {
     let mut progress = Progress::new("devices checked", ids.count());
     let line_index = Arc::new(LineIndex::default());
-    let (sender, mut chunks) = mpsc::channel(1);
+    let (sender, mut chunks) = berth_host::blocking_channel(1);
     let reader = {
         let (ids, line_index) = (ids.clone(), Arc::clone(&line_index));
-        tokio::task::spawn_blocking(move || ids.send(&sender, &line_index, |_| ()))
+        berth_host::spawn_blocking(move || ids.send(&sender, &line_index, |_| ()))
     };
     let mut ordinal = 0;
     while let Some(chunk) = chunks.recv().await {

@@ -84,13 +84,13 @@ impl Planner for ListPlanner<'_> {
     async fn plan(&self, start: v1::PlanMigrationStart) -> Result<v1::PlanMigrationResponse, Error> {
         let readers = Mutex::new(Vec::new());
         let chunks = || {
-            let (sender, chunks) = mpsc::channel(CHUNKS_AHEAD);
+            let (sender, chunks) = berth_host::blocking_channel(CHUNKS_AHEAD);
             if let Some(ids) = self.listed.cloned() {
                 let index = Arc::<LineIndex>::default();
                 *self.line_index.lock() = Arc::clone(&index);
                 // Read errors are ignored, because the list was validated earlier. If the file has changed since
                 // then, the plan's population shows how many devices were sent.
-                readers.lock().push(tokio::task::spawn_blocking(move || ids.send(&sender, &index, |_| ())));
+                readers.lock().push(berth_host::spawn_blocking(move || ids.send(&sender, &index, |_| ())));
             }
             chunks
         };

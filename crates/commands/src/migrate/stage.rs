@@ -6,15 +6,17 @@ mod preflight;
 mod summary;
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use berth_client::{Client, Error, v1};
 use berth_core::counted;
+use berth_host::blocking_channel;
 use berth_json::migration::{RefusedLine, done};
 use berth_ops::action::{Action, Context, accepts_members};
 use clap::{Args, ValueEnum};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, mpsc};
+use tokio::time::Instant;
 
 use super::ids::{IdArgs, IdList, LineIndex};
 use super::{NameArgs, actions, render};
@@ -293,13 +295,13 @@ impl Staging<'_> {
         // Count first: passes over piped input share a file offset, so they must not overlap.
         let total = self.ids.count();
         let line_index = Arc::new(LineIndex::default());
-        let (sender, chunks) = mpsc::channel(CHUNKS_AHEAD);
-        let (malformed_sender, mut malformed) = mpsc::channel(BAD_LINES_AHEAD);
+        let (sender, chunks) = blocking_channel(CHUNKS_AHEAD);
+        let (malformed_sender, mut malformed) = blocking_channel(BAD_LINES_AHEAD);
         let reading = {
             let (ids, line_index) = (self.ids.clone(), Arc::clone(&line_index));
             // The receiver is dropped only when the command ends.
-            tokio::task::spawn_blocking(move || {
-                ids.send(&sender, &line_index, |line| drop(malformed_sender.blocking_send(line)))
+            berth_host::spawn_blocking(move || {
+                ids.send(&sender, &line_index, |line| _ = malformed_sender.send(line))
             })
         };
         let (summary, response_received) = (Mutex::new(StageSummary::default()), Notify::new());

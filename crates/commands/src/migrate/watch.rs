@@ -1,6 +1,6 @@
 //! `berth migrate watch`: polls a migration and shows its progress until it ends or pauses, or its rollback is idle.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use berth_client::{Client, v1};
 use berth_core::migration::too_few_connected;
@@ -13,6 +13,7 @@ use berth_json::risk::Risk;
 use berth_json::standstill::{Standstill, describe_last_arrival, quiet_seconds};
 use berth_json::waiting::Waiting;
 use indicatif::{MultiProgress, ProgressBar, ProgressDrawTarget};
+use tokio::time::Instant;
 
 use super::next::{self, awaited_command};
 use super::{plan, render, traffic, waiting};

@@ -2,12 +2,13 @@
 
 use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use berth_client::{Client, Error, v1};
 use berth_core::counted;
 use berth_io::shell;
 use tokio::task::JoinHandle;
+use tokio::time::Instant;
 
 use super::plan::Planner;
 use super::select::DEVICES_MAX;

@@ -500,6 +500,10 @@ impl RaftNode {
     /// Stops immediately without notifying peers, like a crash.
     pub fn halt(&self) -> BoxFuture<'_, ()> {
         Box::pin(async move {
+            // A simulation has no threads whose end would drop Raft's tasks, so they would keep the files open.
+            if berth_host::is_simulated() {
+                let _ = self.raft.shutdown().await;
+            }
             self.stop_threads().await;
         })
     }

@@ -88,8 +88,18 @@ impl AuditQueue {
         taken > 0
     }
 
+    fn is_empty(&self) -> bool {
+        self.change_bytes.is_closed()
+            || self.change_bytes.available_permits() + self.refusal_bytes.available_permits()
+                == (CHANGE_BYTES_MAX + REFUSAL_BYTES_MAX) as usize
+    }
+
     /// Waits until the queue is empty. Later records are discarded, so that none follows the node's last log line.
     pub(super) async fn flush(&self) {
+        // Simulated time would reach the timeout before the thread has had a turn.
+        while berth_host::is_simulated() && !self.is_empty() {
+            std::thread::yield_now();
+        }
         let empty = async {
             let _changes = self.change_bytes.acquire_many(CHANGE_BYTES_MAX).await;
             let _refusals = self.refusal_bytes.acquire_many(REFUSAL_BYTES_MAX).await;

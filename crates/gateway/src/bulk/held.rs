@@ -2,10 +2,11 @@
 //! gone before them.
 
 use std::future::ready;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use berth_client::{Attempt, Resolved};
 use berth_proto::follow::DEFAULT_DELAY;
+use tokio::time::Instant;
 
 use super::format::{BulkItem, BulkResult};
 use super::{BulkCall, Destination, MissingItem, Pass, Unsent};
@@ -64,7 +65,7 @@ impl BulkCall<'_> {
             would_wait = true;
             ready(false)
         };
-        let error = match self.proxy.strict_resolver.hold(Attempt::new(at), deadline.into(), may_wait).await {
+        let error = match self.proxy.strict_resolver.hold(Attempt::new(at), deadline, may_wait).await {
             Ok(attempt) => return Ok(Destination::at(attempt.target().hub, false)),
             Err(error) => error,
         };

@@ -1,9 +1,10 @@
 //! Forwards a single twin write in its turn. See [`crate::write_order`].
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use berth_azure::id::DeviceId;
 use http::Response;
+use tokio::time::Instant;
 
 use super::HubCall;
 use crate::body::Payload;

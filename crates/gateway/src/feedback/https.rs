@@ -6,7 +6,6 @@ use berth_azure::Relay;
 use bytes::Bytes;
 use http::header::ETAG;
 use http::{HeaderValue, Response, StatusCode};
-use rand::seq::SliceRandom as _;
 
 use crate::body::Payload;
 use crate::error::{GatewayError, HubErrorCode};
@@ -50,7 +49,7 @@ impl Proxy {
     /// Concurrent polls would lock extra batches, and a hub drops a batch after ten deliveries.
     async fn receive_feedback(&self, request: &BufferedRequest) -> Result<Response<Payload>, GatewayError> {
         let mut hubs = self.online_hubs(request.deadline).await?;
-        hubs.shuffle(&mut rand::rng());
+        hubs.sort_by_cached_key(|_| berth_host::random::<u64>());
         let (mut has_empty_hub, mut failure) = (false, None);
         for hub in &hubs {
             let timeout = POLL_TIMEOUT.min(request.remaining() / 2);

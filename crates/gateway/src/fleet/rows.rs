@@ -5,11 +5,11 @@
 //! pages.
 
 use std::collections::BTreeMap;
-use std::time::Instant;
 
 use berth_azure::id::DeviceId;
 use futures_util::TryStreamExt as _;
 use serde_json::value::RawValue;
+use tokio::time::Instant;
 
 use super::sql::ADDED_ID;
 use crate::error::{GatewayError, HubErrorCode};

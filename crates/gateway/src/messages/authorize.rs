@@ -1,12 +1,13 @@
 //! Checks the token of an AMQP connection against the same policies as HTTPS calls.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use berth_amqp::{Condition, Grant, Refusal};
 use http::header::AUTHORIZATION;
 use http::{HeaderMap, HeaderValue};
 use parking_lot::Mutex;
+use tokio::time::Instant;
 
 use crate::config::Permission;
 use crate::error::HubErrorCode;

@@ -2,7 +2,7 @@
 
 use std::pin::pin;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use berth_amqp::{Condition, Delivery, Refusal};
 use berth_azure::id::DeviceId;
@@ -12,6 +12,7 @@ use berth_client::{
 };
 use berth_edge::failure_log::FailedCall;
 use parking_lot::Mutex;
+use tokio::time::Instant;
 
 use super::failure::{AttemptError, Rejection, lookup_refusal, may_be_queued, not_queued};
 use super::order::Ticket;
@@ -205,8 +206,7 @@ impl<'a> MessageSend<'a> {
     /// Returns true if a held message may wait. It counts as a message to a moving device.
     async fn admit_hold(&self) -> bool {
         self.was_missing.store(true, Ordering::Relaxed);
-        let slot =
-            tokio::time::timeout_at(self.deadline.into(), self.switch_destination(Destination::Moving));
+        let slot = tokio::time::timeout_at(self.deadline, self.switch_destination(Destination::Moving));
         matches!(slot.await, Ok(Ok(())))
     }
 

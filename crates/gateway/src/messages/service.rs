@@ -1,7 +1,7 @@
 //! Serves AMQP connections, both from the AMQP listener and from WebSocket upgrades.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use berth_amqp::{
     Condition, Delivery, Feedback, Grant, Handler, Io, Limits, Outcome, Refusal, Server, websocket,
@@ -11,6 +11,7 @@ use futures_util::future::BoxFuture;
 use futures_util::stream::BoxStream;
 use http::{Request, Response};
 use hyper::body::Incoming;
+use tokio::time::Instant;
 
 use super::authorize::authorize;
 use super::failure::not_queued;

@@ -1,9 +1,8 @@
 //! Keeps a new IoT Edge child at the hub of its parent, because a scope is valid at one hub only.
 
-use std::time::Instant;
-
 use berth_azure::id::DeviceId;
 use serde_json::{Map, Value};
+use tokio::time::Instant;
 
 use super::{mapping, placement_failed};
 use crate::error::{GatewayError, HubErrorCode};

@@ -1,11 +1,12 @@
 //! Revokes all devices once, and then repeats those that have found no budget or wait for a listing.
 
 use std::collections::BTreeMap;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use berth_client::{Client, Error, v1};
 use berth_core::counted;
 use futures_util::{StreamExt, stream};
+use tokio::time::Instant;
 use v1::{RevocationObstacle as Obstacle, RevocationState as State, RevokedPlace};
 
 use super::output::Output;

@@ -3,11 +3,11 @@
 //! The check is best effort. Staging validates every device again.
 
 use std::collections::BTreeMap;
-use std::time::Instant;
 
 use berth_client::{ApiError, v1};
 use berth_core::{HubName, Rejection};
 use berth_json::migration::RefusedLine;
+use tokio::time::Instant;
 use v1::PlanConflictClass::{AtTarget, InMigration, NoHub, Unknown};
 use v1::migration_place::Place;
 
