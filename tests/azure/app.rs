@@ -77,11 +77,7 @@ impl Operation {
 
     /// Sends one request, and calls the hub that it names.
     pub async fn step(&mut self, bed: &AzureBed) {
-        // The node's default deadline runs in real time, so a starved machine can miss it.
-        let end = std::time::Instant::now() + berth_tests::process::WAIT_TIMEOUT;
-        while let Err(status) = self.try_step(&bed.hubs).await {
-            assert!(status.code() == Code::DeadlineExceeded && std::time::Instant::now() < end, "{status:?}");
-        }
+        self.try_step(&bed.hubs).await.unwrap();
     }
 
     /// Like [`Self::step`], but returns an error that the app does not expect of a reachable node.

@@ -10,7 +10,6 @@ mod outages;
 
 use std::collections::BTreeMap;
 use std::fs::File;
-use std::net::TcpListener;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -19,6 +18,7 @@ use berth_azure::{Credential, Endpoints, KeySource, Transport, dps, hub};
 use berth_client::v1::SweepState;
 use berth_client::{Client, v1};
 use berth_emulator::{Clock as _, Command, FailNext, RunningEmulator};
+use berth_host::net::TcpListener;
 use berth_reconcile::HttpAzureApi;
 use berth_server::config::{AzureConfig, AzureSettings, Settings};
 use berth_server::run::Dependencies;
@@ -130,7 +130,7 @@ impl AzureBed {
         };
         let dps_key = key(DPS, DPS_POLICY);
         key(SILENT_DPS, DPS_POLICY);
-        let silent = TcpListener::bind("127.0.0.1:0").unwrap();
+        let silent = TcpListener::bind(([127, 0, 0, 1], 0).into()).unwrap();
         let silent_address = HostName::new(&silent.local_addr().unwrap().to_string()).unwrap();
         let hub_keys: BTreeMap<_, _> = HUBS.iter().map(|host| (*host, key(host, HUB_POLICY))).collect();
 
@@ -278,8 +278,7 @@ impl AzureBed {
         let words = Vec::from_iter(line.split_whitespace().map(str::to_owned));
         let path = self.dir.path().join("terminal");
         let terminal = File::create(&path).unwrap();
-        let run = move || berth::run_with(words, Box::new(terminal.try_clone().unwrap()), Box::new(terminal));
-        let code = tokio::task::spawn_blocking(run).await.unwrap();
+        let code = berth::run_async(words, Box::new(terminal.try_clone().unwrap()), Box::new(terminal)).await;
         (code, std::fs::read_to_string(path).unwrap())
     }
 

@@ -66,16 +66,14 @@ impl Model for Case {
         Self::parse(line)
     }
 
-    /// The node, the emulator and the test share one thread, so a busy machine delays them all alike.
     fn run(&self) -> Report {
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
         let case = Box::pin(async {
             let fleet = Fleet::start(&self.traits).await;
             let mut fleet = Box::pin(fleet.take(&self.steps)).await;
             fleet.end().await;
             fleet.stop().await
         });
-        catch(|| runtime.block_on(case)).unwrap_or_else(|problem| Report {
+        catch(|| berth_sim::run(case)).unwrap_or_else(|problem| Report {
             events: vec![problem.clone()],
             violation: Some((Invariant::NothingFails, problem)),
             ..Report::default()

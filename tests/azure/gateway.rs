@@ -23,7 +23,7 @@ mod standby;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use berth_azure::hub::{self, MethodCall, TwinChange};
 use berth_azure::id::{DeviceId, HostName};
@@ -32,9 +32,11 @@ use berth_client::v1::{ImportChunk, ImportStart, RemoveRequest};
 use berth_emulator::{Behaviour, Command, FailNext};
 use berth_gateway::config::{AzureSettings, LimitSettings, Permission, PolicySettings, TlsSettings};
 use berth_gateway::{Config, Gateway, Settings};
+use berth_sim::{apply, simulated};
 use bytes::Bytes;
 use futures_util::TryStreamExt as _;
 use http::{HeaderMap, Method};
+use tokio::time::Instant;
 
 use crate::KEY;
 use crate::bed::{AzureBed, DPS, HUBS, SCOPE, SILENT_DPS, emulator, ids};
@@ -198,7 +200,7 @@ async fn reimport(bed: &AzureBed, device: &str, hub: &str) {
     assert_eq!(bed.client.import(start, receiver, |_| ()).await.unwrap().created, 1);
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn calls_reach_each_device_on_its_hub() {
     let test = GatewayTest::start().await;
     let [a, b, ..] = HUBS;
@@ -227,7 +229,7 @@ async fn calls_reach_each_device_on_its_hub() {
     test.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn only_safe_calls_are_retried_and_hub_errors_pass_through() {
     let test = GatewayTest::start().await;
     test.add_connected("a-", HUBS[0], 1).await;
@@ -261,7 +263,7 @@ async fn only_safe_calls_are_retried_and_hub_errors_pass_through() {
     test.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn policy_limits_caller_permissions() {
     let test = GatewayTest::start().await;
     test.add_connected("a-", HUBS[0], 1).await;
@@ -279,7 +281,7 @@ async fn policy_limits_caller_permissions() {
     test.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn fleet_reads_cover_all_hubs_or_fail() {
     let test = GatewayTest::start().await;
     test.bed.seed_and_assign("a-", HUBS[0], 7).await;
@@ -330,7 +332,7 @@ async fn fleet_reads_cover_all_hubs_or_fail() {
     test.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn excess_calls_are_shed() {
     const LIMIT: usize = 8;
     /// Two slots are reserved for other hubs.
@@ -364,7 +366,7 @@ async fn excess_calls_are_shed() {
     test.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn directory_outage_allows_cached_reads_but_no_writes() {
     let test = GatewayTest::start().await;
     test.add_connected("a-", HUBS[0], 2).await;
@@ -403,7 +405,7 @@ async fn directory_outage_allows_cached_reads_but_no_writes() {
     drop(dir);
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn gateway_serves_its_certificate() {
     let certified = rcgen::generate_simple_self_signed([HOST.to_owned()]).unwrap();
     let files = tempfile::tempdir().unwrap();
@@ -424,7 +426,7 @@ async fn gateway_serves_its_certificate() {
     test.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn shutdown_drains_calls_in_flight() {
     let test = GatewayTest::start().await;
     test.add_connected("a-", HUBS[0], 1).await;
@@ -454,7 +456,7 @@ async fn in_flight(gateway: &Gateway) -> bool {
 /// Scrapes one gateway metric. `name` includes the labels.
 async fn metric(gateway: &Gateway, name: &str) -> u64 {
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-    let mut socket = tokio::net::TcpStream::connect(gateway.addresses().http).await.unwrap();
+    let mut socket = berth_host::net::TcpStream::connect(&[gateway.addresses().http]).await.unwrap();
     socket.write_all(b"GET /metrics HTTP/1.1\r\nhost: x\r\nconnection: close\r\n\r\n").await.unwrap();
     let mut response = String::new();
     socket.read_to_string(&mut response).await.unwrap();

@@ -13,6 +13,7 @@ use berth_proto::v1;
 use berth_proto::v1::device_service_client::DeviceServiceClient;
 use berth_proto::v1::topology_service_client::TopologyServiceClient;
 use berth_server::config::{AzureSettings, Settings};
+use berth_sim::{apply, simulated};
 use berth_tests::node::{NodeBuilder, RunningNode};
 use serde_json::json;
 use tempfile::TempDir;
@@ -134,7 +135,7 @@ impl HookTest {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated!)]
 async fn devices_register_on_the_hub_that_the_hook_chooses() {
     let mut test = HookTest::start().await;
     test.apply([(HUBS[0], 101), (HUBS[1], 100)], None).await;
@@ -159,7 +160,7 @@ async fn devices_register_on_the_hub_that_the_hook_chooses() {
     let was_rejected = || {
         let metrics = test.node.addresses().http;
         async move {
-            let mut stream = tokio::net::TcpStream::connect(metrics).await.unwrap();
+            let mut stream = berth_host::net::TcpStream::connect(&[metrics]).await.unwrap();
             use tokio::io::{AsyncReadExt, AsyncWriteExt};
             stream.write_all(b"GET /metrics HTTP/1.1\r\nhost: b\r\nconnection: close\r\n\r\n").await.unwrap();
             let mut text = String::new();
@@ -168,7 +169,7 @@ async fn devices_register_on_the_hub_that_the_hook_chooses() {
         }
     };
     while !was_rejected().await {
-        tokio::task::yield_now().await;
+        tokio::time::sleep(std::time::Duration::from_millis(10)).await;
     }
     assert_eq!(test.mapped_hub("late-3"), None);
     test.apply([(HUBS[0], 1), (HUBS[1], 9)], None).await;
@@ -184,7 +185,7 @@ async fn devices_register_on_the_hub_that_the_hook_chooses() {
     test.node.shutdown().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated!)]
 async fn import_in_another_letter_case_does_not_lock_out_the_device() {
     let mut test = HookTest::start().await;
     test.apply([(HUBS[0], 100), (HUBS[1], 100)], None).await;
@@ -201,7 +202,7 @@ async fn import_in_another_letter_case_does_not_lock_out_the_device() {
     assert_eq!(test.mapped_hub(&device), Some(hub));
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated!)]
 async fn wrong_secret_or_unlinked_hub_fails_registration() {
     let test = HookTest::start().await;
     test.enroll("pump-1", None, "wrong").await;

@@ -6,6 +6,7 @@ use berth_core::{
     Command, HubName, HubPatch, ObjectPatch, ObjectPrecondition, Proposal, StampPatch, Timestamp,
     TopologyEdit, View as _,
 };
+use berth_sim::{apply, simulated};
 use berth_tests::node::NodeBuilder;
 
 const NAMES: [&str; 3] = ["a.device.azure-devices.us", "A.azure-devices.us", "a.service.azure-devices.us"];
@@ -53,7 +54,7 @@ fn level_1_log_replays_with_exact_names() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn aliases_and_semicolons_work() {
     let node = NodeBuilder::default().start().await;
     let client = node.client();

@@ -30,12 +30,12 @@ fn journeys_match_their_record() {
     });
 }
 
-/// The node, the emulator and the test share one thread, so a busy machine delays them all alike.
 fn run(journey: impl Future<Output = Journey>) -> String {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-    let journey = runtime.block_on(Box::pin(journey));
-    runtime.block_on(journey.bed.node.halt());
-    journey.lines
+    berth_sim::run(Box::pin(async {
+        let journey = journey.await;
+        journey.bed.node.halt().await;
+        journey.lines
+    }))
 }
 
 async fn load() -> Journey {

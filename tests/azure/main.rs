@@ -2,6 +2,7 @@
 //!
 //! This file runs `berth-azure` through the same scenario as the official Azure SDKs. The client and the
 //! emulator share no code.
+#![cfg(debug_assertions)]
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "a test fails by panicking")]
 #![allow(clippy::print_stdout, reason = "the fleet model prints its failing seeds")]
 // These tests use only part of the shared module.
@@ -21,7 +22,6 @@ mod ledger;
 mod moves;
 mod reports;
 mod revocations;
-#[cfg(debug_assertions)]
 #[path = "../sim/mod.rs"]
 mod sim;
 mod status;
@@ -36,6 +36,7 @@ use berth_azure::{Endpoints, KeySource, System};
 use berth_emulator::{
     Behaviour, Command, Config, Emulator, FailNext, RunningEmulator, SystemRandomness, WallClock,
 };
+use berth_sim::{apply, simulated};
 use berth_tests::emulator::KEY;
 use futures_util::future::BoxFuture;
 use scenarios::{Controls, Presence, ScenarioTarget};
@@ -138,7 +139,7 @@ async fn start_emulator(dir: &TempDir) -> (ScenarioTarget, Arc<RunningEmulator>)
     (bed, running)
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated!)]
 async fn azure_client_passes_the_sdk_scenario() {
     let dir = tempfile::tempdir().unwrap();
     let (bed, running) = start_emulator(&dir).await;
@@ -148,7 +149,7 @@ async fn azure_client_passes_the_sdk_scenario() {
     assert!(matches!(status, Value::Object(_)), "{status}");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated!)]
 async fn hub_outage_fails_the_first_hub_step() {
     let dir = tempfile::tempdir().unwrap();
     let (bed, running) = start_emulator(&dir).await;

@@ -31,11 +31,12 @@ use std::time::Duration;
 
 use berth_client::v1;
 use berth_emulator::Clock as _;
+use berth_sim::{apply, simulated};
 
 use crate::bed::migration::{DEVICES, MigrationTest};
 use crate::bed::{HUBS, SCOPE, SILENT_DPS, fail, ids};
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn cut_over_updates_enrollments_and_settles() {
     let mut test = MigrationTest::start().await;
     test.evacuate().await;
@@ -66,7 +67,7 @@ async fn cut_over_updates_enrollments_and_settles() {
 }
 
 /// DPS rejects a bulk call as a whole. The leader then retries its enrollments one at a time.
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn rejected_enrollment_does_not_block_others() {
     let mut test = MigrationTest::start().await;
     test.bed.run(fail("dps.enrollment.bulk", 400, None, 2)).await;
@@ -84,7 +85,7 @@ async fn rejected_enrollment_does_not_block_others() {
     test.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn unresponsive_dps_does_not_block_other_scopes() {
     const SILENT: &str = "0ne00000002";
     let mut test = MigrationTest::start().await;
@@ -112,7 +113,7 @@ async fn unresponsive_dps_does_not_block_other_scopes() {
     test.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn enrolling_members_become_assigned_before_they_move() {
     let mut test = MigrationTest::start().await;
     let items = ids("unit-", DEVICES).map(|device_id| v1::DeviceAssignment {
@@ -143,7 +144,7 @@ async fn enrolling_members_become_assigned_before_they_move() {
     test.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn handover_keeps_mapping_until_device_registers() {
     let mut test = MigrationTest::start().await;
     let before = test.bed.mapping(&ids("unit-", 1).next().unwrap()).await.epoch;
@@ -189,7 +190,7 @@ async fn handover_keeps_mapping_until_device_registers() {
 
 /// One enrollment forbids reprovisioning. The history and the member list show this, and the other members
 /// proceed.
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn blocked_member_shows_its_reason() {
     let mut test = MigrationTest::start().await;
     test.disable_reprovisioning(&ids("unit-", 1).next().unwrap()).await;
@@ -229,7 +230,7 @@ async fn blocked_member_shows_its_reason() {
 }
 
 /// Reprovisioning is disabled after the member was instructed, so the device never leaves the source.
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn disabled_reprovisioning_does_not_block_rollback() {
     for at_once in [false, true] {
         let mut test = MigrationTest::start().await;
@@ -244,7 +245,7 @@ async fn disabled_reprovisioning_does_not_block_rollback() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn automatic_handover_releases_waves_and_pauses_when_late() {
     let mut test = MigrationTest::start().await;
     let size = |size| v1::WaveSize { size: Some(size) };

@@ -7,7 +7,7 @@ mod scope_removal;
 mod second_identities;
 
 use std::collections::BTreeSet;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use berth_azure::IfMatch;
 use berth_azure::dps::{AllocationPolicy, ProvisioningStatus, ReprovisionPolicy};
@@ -16,7 +16,9 @@ use berth_azure::id::{HostName, RegistrationId};
 use berth_client::v1;
 use berth_client::v1::{DriftClass, SweepState};
 use berth_emulator::{Clock, Command};
+use berth_sim::{apply, simulated};
 use berth_tests::emulator::Devices;
+use tokio::time::Instant;
 
 use crate::bed::{AzureBed, DPS, HUBS, SCOPE, SWEEP_TIMEOUT, device, emulator, fail, ids};
 
@@ -131,7 +133,7 @@ async fn wait_for_group(bed: &AzureBed) {
     tokio::time::timeout(SWEEP_TIMEOUT, registered).await.expect("the fleet registers");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated!)]
 async fn sweep_finds_exactly_the_injected_drift() {
     let devices = std::env::var("BERTH_SWEEP_DEVICES").map_or(DEVICES, |count| count.parse().unwrap());
     let bed = AzureBed::start(emulator().devices(Devices::new("grouped-", PER_KIND).group("fleet"))).await;
@@ -191,7 +193,7 @@ async fn sweep_finds_exactly_the_injected_drift() {
     bed.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated!)]
 async fn sweep_retries_azure_failures_and_reports_gaps() {
     let bed = AzureBed::start(emulator()).await;
     bed.seed_and_assign("d-", HUBS[0], 50).await;
@@ -231,7 +233,7 @@ async fn sweep_retries_azure_failures_and_reports_gaps() {
     bed.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated!)]
 async fn enforce_rule_updates_enrollments() {
     let bed = AzureBed::start(emulator()).await;
     let [a, b, ..] = HUBS;
@@ -290,7 +292,7 @@ async fn enforce_rule_updates_enrollments() {
     bed.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn policy_never_hides_an_enrollment_only_if_the_device_has_a_record() {
     let bed = AzureBed::start(emulator()).await;
     let [a, b, ..] = HUBS;

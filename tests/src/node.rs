@@ -2,6 +2,7 @@
 //!
 //! The futures are boxed, so that test binaries do not compile them again.
 
+use std::cell::Cell;
 use std::net::{SocketAddr, TcpListener};
 use std::ops::Deref;
 use std::path::Path;
@@ -22,7 +23,7 @@ use tokio::time::timeout;
 use tonic::transport::Channel;
 
 use crate::final_check::FinalCheck;
-use crate::process::{WAIT_TIMEOUT, eventually};
+use crate::process::{WAIT_TIMEOUT, admin_channel, eventually};
 
 /// Describes a node. By default it is named `n1`, listens on free ports and has a temporary data directory.
 #[derive(Clone)]
@@ -136,7 +137,10 @@ impl RunningNode {
 
     /// Returns a new connection to the client address. It opens on first use.
     pub fn channel(&self) -> Channel {
-        Channel::from_shared(format!("http://{}", self.endpoint())).unwrap().connect_lazy()
+        admin_channel(
+            &Channel::from_shared(format!("http://{}", self.endpoint())).unwrap(),
+            self.addresses().client,
+        )
     }
 
     /// Returns a client whose time limits outlast a busy machine.
@@ -261,6 +265,11 @@ impl RunningCluster {
 /// Returns a free loopback address. Each call uses a different IP, so another test cannot take the port
 /// before the node binds it.
 pub fn free_address() -> String {
+    if berth_host::is_simulated() {
+        // The machine has one IP and one test. It gives a bind to port 0 only higher ports.
+        thread_local!(static PORT: Cell<u16> = const { Cell::new(5_000) });
+        return format!("127.0.0.1:{}", PORT.replace(PORT.get() + 1));
+    }
     static HOSTS: AtomicU16 = AtomicU16::new(1);
     let [high, low] = HOSTS.fetch_add(1, Ordering::Relaxed).to_be_bytes();
     let listener = TcpListener::bind(SocketAddr::from(([127, 1, high, low], 0))).unwrap();

@@ -10,6 +10,7 @@ use std::time::Duration;
 use berth_azure::ClientClock;
 use berth_consensus::raft;
 use berth_emulator::{Clock, Time, WaitFuture, WallClock};
+use berth_sim::{apply, simulated};
 use futures_util::future::BoxFuture;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
@@ -166,7 +167,7 @@ impl raft::Clock for NodeClock {
     fn sleep(&self, time: Duration) -> BoxFuture<'_, ()> {
         if self.skips_sleeps {
             self.clock.advance(time);
-            return Box::pin(tokio::task::yield_now());
+            return Box::pin(sleep(Duration::from_millis(1)));
         }
         self.clock.wait_until(self.clock.now().plus(time))
     }
@@ -176,7 +177,7 @@ impl raft::Clock for NodeClock {
     }
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn starved_test_sees_no_timeout() {
     let clock: Arc<dyn raft::Clock> = Arc::new(NodeClock { clock: BedClock::start(), skips_sleeps: false });
     let starved = async {
@@ -186,7 +187,7 @@ async fn starved_test_sees_no_timeout() {
     assert!(clock.timeout(6 * TICK_MAX, starved).await.is_ok());
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn hold_stops_the_time_of_day_but_no_time_limit() {
     let clock = BedClock::start();
     let node: Arc<dyn raft::Clock> = Arc::new(NodeClock { clock: clock.clone(), skips_sleeps: false });

@@ -1,6 +1,7 @@
 //! An evacuation keeps its pace beside sweeps, and accounts for unknown devices.
 
 use berth_emulator::Command;
+use berth_sim::{apply, simulated};
 
 use crate::bed::helpers::{A, B, fleet_size};
 use crate::bed::{AzureBed, SCOPE};
@@ -11,7 +12,7 @@ async fn lose_hub(bed: &AzureBed) {
     bed.berth(&format!("evacuate {A} --to {B} --source-lost --reason outage")).await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn printed_command_frees_the_unknown_devices() {
     let count = fleet_size() / 20;
     let bed = AzureBed::with_unknown_group(count + 15).await;
@@ -33,7 +34,7 @@ async fn printed_command_frees_the_unknown_devices() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn sweep_leaves_an_evacuation_its_pace() {
     let bed = AzureBed::with_individuals(fleet_size().max(2_000)).await;
     lose_hub(&bed).await;

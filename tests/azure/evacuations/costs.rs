@@ -2,6 +2,7 @@
 
 use berth_client::v1;
 use berth_emulator::{Command, Config};
+use berth_sim::{apply, simulated};
 
 use crate::bed::migration::MigrationTest;
 use crate::bed::{HUBS, SCOPE};
@@ -47,24 +48,24 @@ impl MigrationTest {
     }
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn evacuation_reads_each_record_once() {
     MigrationTest::with_edited_fleet(None, retry_slowly).await.assert_evacuation_costs([4.5, 4.7]).await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn evacuation_of_a_group_costs_three_calls() {
     let test = MigrationTest::with_edited_fleet(Some("meters"), retry_slowly).await;
     test.point("meters", B).await;
     test.assert_evacuation_costs([3.0, 3.4]).await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn devices_that_retry_fast_cost_little_more() {
     MigrationTest::with_connected_devices(None).await.assert_evacuation_costs([6.5, 6.5]).await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn record_without_an_embedded_etag_is_read_again() {
     let mut test =
         MigrationTest::with_edited_fleet(None, |config| config.switches.enrollment_shows_record_etag = false)
@@ -75,7 +76,7 @@ async fn record_without_an_embedded_etag_is_read_again() {
     test.bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn plan_suggests_a_larger_share_and_its_undoing() {
     let test = MigrationTest::with_sleeping_devices().await;
     let output =
@@ -89,7 +90,7 @@ async fn plan_suggests_a_larger_share_and_its_undoing() {
     test.bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn evacuation_of_a_lost_hub_takes_as_planned() {
     let mut test = MigrationTest::with_connected_devices(None).await;
     test.bed.run(Command::Outage { service: A.to_owned(), out: true }).await;

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use berth_client::v1;
 use berth_emulator::Clock as _;
+use berth_sim::{apply, simulated};
 use berth_tests::process::eventually;
 use tokio::task::JoinSet;
 
@@ -84,7 +85,7 @@ impl MigrationTest {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn evacuation_keeps_its_pace_while_its_members_are_reported() {
     let test = MigrationTest::evacuating().await;
     let flood = test.flood("member-").await;
@@ -93,7 +94,7 @@ async fn evacuation_keeps_its_pace_while_its_members_are_reported() {
     test.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn evacuation_keeps_half_of_the_budget_while_other_devices_are_reported() {
     let test = MigrationTest::evacuating().await;
     let flood = test.flood("other-").await;
@@ -102,7 +103,7 @@ async fn evacuation_keeps_half_of_the_budget_while_other_devices_are_reported() 
     test.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn evacuation_keeps_half_of_the_budget_beside_hints() {
     let test = MigrationTest::evacuating().await;
     let hints = async {
@@ -122,7 +123,7 @@ async fn evacuation_keeps_half_of_the_budget_beside_hints() {
     test.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn report_repairs_another_device_while_members_are_reported() {
     let test = MigrationTest::evacuating().await;
     test.bed.assign("moved-", HUBS[2], 1).await;
@@ -146,7 +147,7 @@ async fn report_repairs_another_device_while_members_are_reported() {
     test.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn status_does_not_blame_devices_whose_updates_are_queued() {
     let test = MigrationTest::evacuating().await;
     let flood = test.flood("other-").await;

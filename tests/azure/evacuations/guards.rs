@@ -1,13 +1,14 @@
 //! The guards and warnings of an evacuation. The fleet model checks its invariants at each step.
 
 use berth_emulator::Command;
+use berth_sim::{apply, simulated};
 use serde_json::json;
 
 use crate::bed::fail;
 use crate::fleet::risks::{A, B, C, in_output};
 use crate::fleet::world::Fleet;
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn evacuation_of_a_lost_hub_holds_a_stored_revocation() {
     let mut fleet = Fleet::start(&[]).await;
     fleet.revoke(A).await;
@@ -22,7 +23,7 @@ async fn evacuation_of_a_lost_hub_holds_a_stored_revocation() {
     fleet.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn member_of_another_migration_leaves_a_lost_hub() {
     let mut fleet = Fleet::start(&[]).await;
     fleet.run(&format!("migrate create m0 m1 --to {C} --automatic")).await;
@@ -45,7 +46,7 @@ async fn member_of_another_migration_leaves_a_lost_hub() {
     fleet.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn evacuation_frees_a_member_whose_source_has_closed() {
     let mut fleet = Fleet::close_source_during_move(&[]).await;
     fleet.wait_for_members(1, "IDENTITY_REFUSED").await;
@@ -54,7 +55,7 @@ async fn evacuation_frees_a_member_whose_source_has_closed() {
     fleet.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn evacuation_names_a_device_that_only_dps_sends_to_its_source() {
     let mut fleet = Fleet::start(&[]).await;
     fleet.enroll(2, A).await;

@@ -4,6 +4,7 @@ use berth_azure::IfMatch;
 use berth_azure::hub::{DeviceStatus, Identity, MOVE_MARKER};
 use berth_client::v1::{MappingStatus, MigrationPhase};
 use berth_emulator::Command;
+use berth_sim::{apply, simulated};
 use serde_json::json;
 
 use crate::bed::helpers::{A, B, units};
@@ -84,7 +85,7 @@ async fn during_outage() -> AzureBed {
     evacuate(AzureBed::with_individuals(2).await, "").await
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn device_that_was_disabled_before_the_outage_is_disabled_at_its_new_hub() {
     let bed = evacuate(disabled_unseen().await, "").await;
     bed.set_outage(A, false).await;
@@ -94,7 +95,7 @@ async fn device_that_was_disabled_before_the_outage_is_disabled_at_its_new_hub()
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn rollback_does_not_bring_a_disabled_device_home() {
     let bed = evacuate(disabled_unseen().await, "").await;
     bed.berth(&format!("hub uncordon {A}")).await;
@@ -106,7 +107,7 @@ async fn rollback_does_not_bring_a_disabled_device_home() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn hidden_twin_does_not_hide_a_disabling() {
     let bed = evacuate(disabled_unseen().await, "").await;
     bed.hide_old_twins().await;
@@ -115,7 +116,7 @@ async fn hidden_twin_does_not_hide_a_disabling() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn disabled_sleeper_with_a_hidden_twin_is_disabled_when_it_arrives() {
     let bed = disabled_unseen().await;
     bed.lose_first_hub("").await;
@@ -127,7 +128,7 @@ async fn disabled_sleeper_with_a_hidden_twin_is_disabled_when_it_arrives() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn new_hub_that_refuses_the_disabling_shows_the_command() {
     let bed = evacuate(disabled_unseen().await, "").await;
     bed.run(fail("hub.identity.put", 401, None, 1_000)).await;
@@ -138,7 +139,7 @@ async fn new_hub_that_refuses_the_disabling_shows_the_command() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn device_that_is_reinstated_during_the_outage_stays_enabled() {
     let bed = disabled_unseen().await;
     bed.finish_sweep().await;
@@ -150,7 +151,7 @@ async fn device_that_is_reinstated_during_the_outage_stays_enabled() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn device_that_is_enabled_at_its_new_hub_stays_enabled() {
     let bed = evacuate(disabled_unseen().await, "").await;
     bed.set_status_at(B, DeviceStatus::Disabled, None).await;
@@ -160,7 +161,7 @@ async fn device_that_is_enabled_at_its_new_hub_stays_enabled() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn disconnect_at_the_lost_hub_locks_nothing_out() {
     let bed = AzureBed::with_individuals(2).await;
     bed.set_status_at(A, DeviceStatus::Disabled, Some(MOVE_MARKER)).await;
@@ -170,7 +171,7 @@ async fn disconnect_at_the_lost_hub_locks_nothing_out() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn clean_up_of_the_old_identity_locks_nothing_out() {
     let bed = AzureBed::with_individuals(2).await;
     bed.lose_first_hub("").await;
@@ -181,7 +182,7 @@ async fn clean_up_of_the_old_identity_locks_nothing_out() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn disabled_leftover_of_an_unannounced_move_locks_nothing_out() {
     let bed = AzureBed::with_individuals(2).await;
     bed.delete_record(CLOSED).await;
@@ -201,21 +202,21 @@ async fn disabled_leftover_of_an_unannounced_move_locks_nothing_out() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn old_identity_of_a_deleted_member_is_disabled() {
     let bed = during_outage().await;
     bed.delete_identities(&units(1), B).await;
     bed.assert_old_identity_closes().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn old_identity_of_a_decommissioned_member_is_disabled() {
     let bed = during_outage().await;
     bed.decommission(CLOSED, B).await;
     bed.assert_old_identity_closes().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn old_identity_of_a_removed_member_is_disabled_by_the_next_leader() {
     let bed = during_outage().await;
     bed.decommission(CLOSED, B).await;
@@ -223,7 +224,7 @@ async fn old_identity_of_a_removed_member_is_disabled_by_the_next_leader() {
     bed.crash().await.assert_old_identity_closes().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn removal_of_a_working_member_spares_its_new_identity() {
     let bed = during_outage().await;
     bed.berth(&format!("device remove {CLOSED}")).await;
@@ -232,7 +233,7 @@ async fn removal_of_a_working_member_spares_its_new_identity() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn old_identity_of_a_member_that_is_retired_after_its_restoration_is_disabled() {
     let bed = during_outage().await;
     bed.set_outage(A, false).await;
@@ -242,14 +243,14 @@ async fn old_identity_of_a_member_that_is_retired_after_its_restoration_is_disab
     bed.assert_old_identity_closes().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn old_identity_of_a_retired_member_is_disabled_although_twins_are_given_up() {
     let bed = evacuate(AzureBed::with_individuals(2).await, "--accept TWIN_NOT_CARRIED").await;
     bed.retire_first_device().await;
     bed.assert_old_identity_closes().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn rollback_during_the_outage_does_not_reopen_a_retired_member() {
     let bed = during_outage().await;
     bed.retire_first_device().await;
@@ -259,7 +260,7 @@ async fn rollback_during_the_outage_does_not_reopen_a_retired_member() {
     bed.assert_old_identity_closes().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn forget_is_refused_until_the_old_identity_of_a_deleted_member_is_disabled() {
     let bed = during_outage().await;
     bed.reach(MigrationPhase::Completed).await;
@@ -273,7 +274,7 @@ async fn forget_is_refused_until_the_old_identity_of_a_deleted_member_is_disable
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn removed_member_that_has_never_arrived_keeps_its_identity() {
     let bed = AzureBed::with_individuals(2).await;
     bed.lose_first_hub("").await;
@@ -282,7 +283,7 @@ async fn removed_member_that_has_never_arrived_keeps_its_identity() {
     bed.assert_old_identity_stays_open().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn id_that_maps_to_the_lost_hub_again_keeps_its_identity() {
     let bed = during_outage().await;
     bed.decommission(CLOSED, B).await;
@@ -292,7 +293,7 @@ async fn id_that_maps_to_the_lost_hub_again_keeps_its_identity() {
     bed.assert_old_identity_stays_open().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn removed_member_that_dps_has_sent_home_keeps_its_identity() {
     let bed = during_outage().await;
     bed.berth(&format!("device remove {CLOSED}")).await;
@@ -303,7 +304,7 @@ async fn removed_member_that_dps_has_sent_home_keeps_its_identity() {
     bed.crash().await.assert_old_identity_stays_open().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn old_identity_of_a_missing_member_is_disabled_before_its_retirement() {
     let bed = during_outage().await;
     bed.set_outage(A, false).await;
@@ -313,7 +314,7 @@ async fn old_identity_of_a_missing_member_is_disabled_before_its_retirement() {
     bed.assert_old_identity_closes().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn enabling_that_the_mapping_has_missed_keeps_the_old_identity_enabled() {
     let bed = disabled_unseen().await;
     bed.finish_sweep().await;
@@ -337,7 +338,7 @@ async fn closed_at_both_hubs() -> AzureBed {
     bed
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn old_identity_is_enabled_again_with_the_new_one() {
     let bed = closed_at_both_hubs().await;
     bed.set_status_at(B, DeviceStatus::Enabled, None).await;
@@ -346,7 +347,7 @@ async fn old_identity_is_enabled_again_with_the_new_one() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn next_leader_enables_the_old_identity_of_a_repaired_device() {
     let bed = during_outage().await;
     bed.delete_identities(&units(1), B).await;
@@ -360,7 +361,7 @@ async fn next_leader_enables_the_old_identity_of_a_repaired_device() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn old_identity_stays_disabled_if_the_new_one_has_other_keys() {
     let bed = closed_at_both_hubs().await;
     bed.hubs[B].put_identity(&Identity::new(device(CLOSED)), &IfMatch::Any).await.unwrap();
@@ -371,7 +372,7 @@ async fn old_identity_stays_disabled_if_the_new_one_has_other_keys() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn second_evacuation_enables_the_old_identity_of_a_device_that_arrives() {
     let bed = during_outage().await;
     bed.berth(&format!("device remove {CLOSED}")).await;

@@ -5,6 +5,7 @@ use berth_azure::id::EnrollmentGroupId;
 use berth_azure::{IfMatch, Secret, Unknown};
 use berth_client::v1;
 use berth_emulator::Command;
+use berth_sim::{apply, simulated};
 use berth_tests::emulator::Devices;
 
 use crate::bed::migration::MigrationTest;
@@ -64,7 +65,7 @@ impl MigrationTest {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn devices_settle_stay_after_the_outage_and_return_on_rollback() {
     let run = |is_group| async move {
         let mut test = MigrationTest::lose_hub(is_group).await;
@@ -93,7 +94,7 @@ async fn devices_settle_stay_after_the_outage_and_return_on_rollback() {
     tokio::join!(run(false), run(true));
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn stuck_evacuation_suggests_the_option_and_can_be_replaced() {
     let mut test = MigrationTest::lose_hub(false).await;
     test.evacuate().await;

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use berth_client::v1::DriftClass;
 use berth_emulator::Command;
+use berth_sim::{apply, simulated};
 
 use crate::bed::migration::MigrationTest;
 use crate::bed::{DPS, HUBS};
@@ -11,7 +12,7 @@ use crate::moves::boxed::{assert_redirected, empty_hub};
 use crate::moves::groups::{self, A, B, command};
 use crate::moves::registration_ids::{DEVICES, PER_KIND, call_hook, drift, fleet, imported};
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn pointed_group_leaves_a_lost_hub() {
     let mut test = MigrationTest::with_groups(&["meters"]).await;
     test.bed.run(Command::Outage { service: A.to_owned(), out: true }).await;
@@ -24,7 +25,7 @@ async fn pointed_group_leaves_a_lost_hub() {
     test.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn evacuation_learns_ids_of_members_and_locks_none_out() {
     let mut test = imported().await;
     let epoch = test.bed.mapping("boiler-000000").await.epoch;
@@ -50,7 +51,7 @@ async fn evacuation_learns_ids_of_members_and_locks_none_out() {
     test.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn second_evacuation_does_not_wait_for_a_boxed_device() {
     let (bed, advice) = empty_hub(&format!("evacuate {A} --to {B} --source-lost --reason outage")).await;
     bed.berth(&advice).await;

@@ -1,6 +1,7 @@
 //! An evacuation spares the records of a lost hub that has returned, so that DPS carries the twins.
 
 use berth_emulator::Command;
+use berth_sim::{apply, simulated};
 
 use crate::bed::helpers::{A, B, printed_commands};
 use crate::bed::{AzureBed, DPS, SCOPE, ids};
@@ -28,7 +29,7 @@ async fn assert_spared(bed: &AzureBed) {
     assert_eq!(bed.azure.assignments(SCOPE).len(), DEVICES as usize);
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn hub_that_returns_with_dps_keeps_its_records() {
     let bed = with_lost_region().await;
     bed.run(Command::ClearFaults).await;
@@ -38,7 +39,7 @@ async fn hub_that_returns_with_dps_keeps_its_records() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn new_leader_knows_that_the_hub_has_returned() {
     let bed = with_lost_region().await;
     bed.set_outage(A, false).await;
@@ -48,7 +49,7 @@ async fn new_leader_knows_that_the_hub_has_returned() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn printed_rollback_restores_the_lookups_while_dps_is_down() {
     let bed = with_lost_region().await;
     bed.set_outage(A, false).await;
@@ -60,7 +61,7 @@ async fn printed_rollback_restores_the_lookups_while_dps_is_down() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn hub_that_stays_down_loses_its_records() {
     let bed = with_lost_region().await;
     bed.set_outage(DPS, false).await;
@@ -68,7 +69,7 @@ async fn hub_that_stays_down_loses_its_records() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn rehearsal_deletes_the_records() {
     let bed = AzureBed::with_individuals(DEVICES).await;
     assert!(!evacuate(&bed).await.contains("DPS is back"));

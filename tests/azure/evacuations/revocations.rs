@@ -5,6 +5,7 @@ use berth_azure::dps::ProvisioningStatus;
 use berth_azure::hub::DeviceStatus;
 use berth_client::v1::{MappingStatus, MigrationPhase};
 use berth_emulator::Command;
+use berth_sim::{apply, simulated};
 use serde_json::json;
 
 use crate::bed::helpers::{A, B, units};
@@ -30,7 +31,7 @@ impl AzureBed {
     }
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn revocation_outlasts_a_sweep() {
     let bed = AzureBed::with_individuals(2).await;
     let (code, output) = bed.revoke("").await;
@@ -41,7 +42,7 @@ async fn revocation_outlasts_a_sweep() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn member_of_a_group_is_revoked_alone() {
     let bed = AzureBed::with_group(2).await;
     let (code, output) = bed.revoke("").await;
@@ -52,7 +53,7 @@ async fn member_of_a_group_is_revoked_alone() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn dry_run_and_repeat_write_nothing() {
     let bed = AzureBed::with_individuals(1).await;
     let (code, output) = bed.revoke("--dry-run").await;
@@ -66,7 +67,7 @@ async fn dry_run_and_repeat_write_nothing() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn unknown_id_changes_nothing() {
     let bed = AzureBed::with_individuals(1).await;
     let (code, output) = bed.revoke("unit-missing").await;
@@ -74,7 +75,7 @@ async fn unknown_id_changes_nothing() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn hub_is_closed_while_dps_is_down() {
     let bed = AzureBed::with_individuals(1).await;
     bed.set_outage(DPS, true).await;
@@ -89,7 +90,7 @@ async fn hub_is_closed_while_dps_is_down() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn missing_right_gives_the_command() {
     let bed = AzureBed::with_individuals(1).await;
     bed.run(fail("hub.identity.put", 401, None, 1_000)).await;
@@ -98,7 +99,7 @@ async fn missing_right_gives_the_command() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn other_tenants_device_with_the_same_id_is_spared() {
     let bed = AzureBed::with_individuals(1).await;
     bed.create_identities(&units(1), B).await;
@@ -108,7 +109,7 @@ async fn other_tenants_device_with_the_same_id_is_spared() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn copy_of_a_forgotten_evacuation_is_disabled() {
     let bed = AzureBed::with_individuals(1).await;
     bed.lose_first_hub("--accept TWIN_NOT_CARRIED").await;
@@ -134,7 +135,7 @@ async fn revoke_during_outage(has_arrived: bool) -> AzureBed {
     bed
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn old_identity_is_disabled_within_a_minute_of_the_return() {
     for has_arrived in [false, true] {
         let bed = revoke_during_outage(has_arrived).await.crash().await;
@@ -147,7 +148,7 @@ async fn old_identity_is_disabled_within_a_minute_of_the_return() {
     }
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn mapping_stays_until_the_old_identity_is_disabled() {
     let bed = revoke_during_outage(true).await;
     for devices in [STOLEN, "--status disabled --yes", &format!("{STOLEN} {OTHER} --dry-run")] {
@@ -162,7 +163,7 @@ async fn mapping_stays_until_the_old_identity_is_disabled() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn rollback_does_not_enable_a_revoked_device() {
     let bed = revoke_during_outage(true).await;
     bed.reopen_first_hub().await;
@@ -173,7 +174,7 @@ async fn rollback_does_not_enable_a_revoked_device() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn old_identity_is_disabled_after_a_rollback_that_ended_during_the_outage() {
     let bed = revoke_during_outage(false).await;
     bed.berth(&format!("hub uncordon {A}")).await;
@@ -188,7 +189,7 @@ async fn old_identity_is_disabled_after_a_rollback_that_ended_during_the_outage(
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn standby_copy_that_was_disabled_before_the_outage_revokes_nothing() {
     let bed = AzureBed::with_individuals(1).await;
     bed.create_identities(&units(1), B).await;
@@ -205,7 +206,7 @@ async fn standby_copy_that_was_disabled_before_the_outage_revokes_nothing() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn reinstated_member_of_a_group_gets_its_twin_before_it_can_register() {
     let bed = AzureBed::realistic().await;
     bed.create_group().await;
@@ -229,7 +230,7 @@ async fn reinstated_member_of_a_group_gets_its_twin_before_it_can_register() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn returned_hub_that_refuses_the_write_is_a_condition() {
     let bed = revoke_during_outage(true).await;
     bed.run(fail("hub.identity.put", 401, None, 1_000)).await;
@@ -241,7 +242,7 @@ async fn returned_hub_that_refuses_the_write_is_a_condition() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn disabling_only_the_mapping_needs_its_flag() {
     let bed = AzureBed::with_individuals(1).await;
     let line = format!("device assign {STOLEN} --hub {A} --scope {SCOPE} --status disabled");
@@ -254,7 +255,7 @@ async fn disabling_only_the_mapping_needs_its_flag() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn device_that_is_reinstated_during_the_evacuation_gets_its_twin() {
     let bed = AzureBed::with_individuals(1).await;
     bed.write_twin(STOLEN, A, json!({ "site": "pier" })).await;
@@ -275,7 +276,7 @@ async fn device_that_is_reinstated_during_the_evacuation_gets_its_twin() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn revoked_device_that_has_never_left_does_not_block_the_rollback() {
     let bed = revoke_during_outage(false).await;
     bed.reopen_first_hub().await;
@@ -286,7 +287,7 @@ async fn revoked_device_that_has_never_left_does_not_block_the_rollback() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn scope_without_a_host_stays_open() {
     let bed = AzureBed::with_individuals(1).await;
     bed.berth(&format!("scope update {SCOPE} --service-host=")).await;

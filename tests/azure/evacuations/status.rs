@@ -1,6 +1,7 @@
 //! The status of an evacuation and of its members.
 
 use berth_emulator::Command;
+use berth_sim::{apply, simulated};
 use berth_tests::process::eventually;
 
 use crate::bed::AzureBed;
@@ -8,7 +9,7 @@ use crate::bed::helpers::{A, B, fleet_size};
 use crate::moves::groups::pointing::assert_ends_with_command;
 use crate::status::reachability::{ID, assert_diagnosis};
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn repeated_evacuation_watches_the_first() {
     let bed = AzureBed::with_group(1).await;
     bed.run(Command::Outage { service: A.to_owned(), out: true }).await;
@@ -28,7 +29,7 @@ async fn repeated_evacuation_watches_the_first() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn repeated_evacuation_warns_only_of_another_nudge() {
     let bed = AzureBed::with_individuals(1).await;
     let evacuate =
@@ -40,7 +41,7 @@ async fn repeated_evacuation_warns_only_of_another_nudge() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn diagnosis_names_the_blocker_of_an_evacuated_device() {
     let bed = AzureBed::with_group(2).await;
     bed.berth(&format!("evacuate {A} --to {B} --reason test")).await;
@@ -50,7 +51,7 @@ async fn diagnosis_names_the_blocker_of_an_evacuated_device() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn evacuation_from_a_lost_hub_has_few_warnings_and_one_blocker() {
     let bed = AzureBed::with_group(fleet_size()).await;
     bed.run(Command::Outage { service: A.to_owned(), out: true }).await;

@@ -4,6 +4,7 @@ use berth_azure::Missing;
 use berth_azure::hub::{DeviceStatus, MethodCall};
 use berth_gateway::{Config, Gateway};
 use berth_proto::v1::MigrationPhase;
+use berth_sim::{apply, simulated};
 
 use crate::app::{Answer, Operation};
 use crate::bed::helpers::{A, B};
@@ -56,7 +57,7 @@ async fn answers(bed: &AzureBed) -> [Answer; 3] {
     calls.map(|call| call.answer())
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn answers_stay_temporary_after_checks_and_restarts() {
     let bed = after_evacuation().await;
     assert_eq!(answers(&bed).await, [Answer::Temporary; 3]);
@@ -90,17 +91,17 @@ async fn assert_ignores_a_leftover(bed: AzureBed) {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn member_is_not_mapped_to_a_leftover() {
     assert_ignores_a_leftover(during_evacuation().await).await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn straggler_is_not_mapped_to_a_leftover() {
     assert_ignores_a_leftover(after_evacuation().await).await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn straggler_is_followed_to_an_identity_that_it_uses() {
     let bed = after_evacuation().await;
     add_leftover(&bed).await;
@@ -111,7 +112,7 @@ async fn straggler_is_followed_to_an_identity_that_it_uses() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn gateway_does_not_answer_not_found() {
     let bed = after_evacuation().await;
     bed.pass_minutes(2, 60).await;
@@ -128,7 +129,7 @@ async fn gateway_does_not_answer_not_found() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn forgetting_the_evacuation_makes_the_answers_final() {
     let bed = after_evacuation().await;
     bed.berth("migrate forget 1 --accept TWIN_NOT_CARRIED,LEFT_BEHIND").await;
@@ -136,7 +137,7 @@ async fn forgetting_the_evacuation_makes_the_answers_final() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn offline_standby_leaves_a_deletion_final() {
     let bed = AzureBed::realistic().await;
     let standby = HUBS[2];
@@ -148,7 +149,7 @@ async fn offline_standby_leaves_a_deletion_final() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn diagnosis_of_a_revoked_device_invents_no_identity() {
     let bed = AzureBed::with_individuals(1).await;
     let id = "unit-000000";
@@ -164,7 +165,7 @@ async fn diagnosis_of_a_revoked_device_invents_no_identity() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn diagnosis_names_the_evacuation() {
     let bed = after_evacuation().await;
     for (id, advice) in [(SLEEPER, "register again"), (FIXED, "host name")] {
@@ -174,7 +175,7 @@ async fn diagnosis_names_the_evacuation() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn answers_stay_temporary_after_a_further_cut_over() {
     let bed = after_evacuation().await;
     bed.berth(&format!("scope update {SCOPE} --linked-hub {A} --linked-hub {B} --linked-hub {THIRD}")).await;
@@ -199,7 +200,7 @@ async fn after_planned_switch() -> AzureBed {
     bed
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn deletion_is_final_after_a_planned_cut_over_from_an_offline_hub() {
     let bed = after_planned_switch().await;
     bed.berth("migrate complete 1").await;
@@ -223,21 +224,21 @@ async fn answer_after_rollback(bed: AzureBed) -> Answer {
     answer
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn rollback_from_a_lost_target_leaves_the_answer_temporary() {
     let bed = after_planned_switch().await;
     bed.set_outage(B, true).await;
     assert_eq!(answer_after_rollback(bed).await, Answer::Temporary);
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn rollback_from_a_working_target_leaves_a_deletion_final() {
     let bed = after_planned_switch().await;
     bed.delete_identities(&[FIXED.to_owned()], B).await;
     assert_eq!(answer_after_rollback(bed).await, Answer::NotFound);
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn diagnosis_advises_no_identity_that_exists() {
     let bed = after_evacuation().await;
     bed.create_identities(&[FIXED.to_owned()], B).await;

@@ -6,6 +6,7 @@ use berth_client::v1;
 use berth_core::migration::{MigrationSpec, Mode, Population, Ramp, Selector, Target, WaveSize};
 use berth_core::{Command, Proposal};
 use berth_emulator::Clock as _;
+use berth_sim::{apply, simulated};
 use berth_tests::process::eventually;
 
 use crate::bed::migration::{DEVICES, MigrationTest};
@@ -13,7 +14,7 @@ use crate::bed::{HUBS, ids};
 use crate::moves::rollbacks::late_writes::{BULK, SLEEPERS};
 
 /// Settled members stay in the handover. The evacuation takes over the rest.
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn evacuation_takes_over_pending_handover_members() {
     let mut test = MigrationTest::start().await;
     test.start_handover(v1::MigrationSpec::default()).await;
@@ -46,7 +47,7 @@ async fn evacuation_takes_over_pending_handover_members() {
 
 /// The evacuation takes over instructed members of a handover, then pauses for lack of capacity. Cancelling
 /// it must restore their enrollments to match the directory.
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn cancelled_evacuation_restores_enrollments() {
     const OTHER: &str = "0ne00000002";
     let mut test = MigrationTest::start().await;
@@ -112,7 +113,7 @@ fn evacuation() -> Proposal {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn write_that_lands_after_an_evacuation_back_changes_nothing() {
     const LATENCY: Duration = Duration::from_secs(600);
     let mut test = MigrationTest::with_static_enrollments().await;

@@ -2,10 +2,11 @@
 
 use berth_client::v1;
 use berth_emulator::Command;
+use berth_sim::{apply, simulated};
 
 use crate::moves::traffic_manager::{GET, ROUTE, TYPO, TrafficTest, at_target};
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn hanging_resource_manager_stops_no_evacuation() {
     let mut test = TrafficTest::start().await;
     test.base.bed.run(Command::Latency { operation: GET.to_owned(), ms: 60_000 }).await;

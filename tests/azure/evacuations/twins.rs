@@ -7,6 +7,7 @@ use berth_azure::dps::ReprovisionPolicy;
 use berth_azure::hub::DeviceStatus;
 use berth_client::v1::MigrationPhase;
 use berth_emulator::{Clock as _, Command};
+use berth_sim::{apply, simulated};
 use serde_json::{Value, json};
 
 use crate::bed::helpers::{A, B, units};
@@ -46,7 +47,7 @@ async fn assert_home_with(bed: &AzureBed, id: &str, values: Value) {
     assert_eq!(bed.twin_values(id, A).await, both(values));
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn rollback_keeps_old_and_new_values_without_a_flag() {
     let bed = during_outage().await;
     bed.write_twin(FIRST, B, json!({ "limits": { "high": 5 }, "shift": 2 })).await;
@@ -62,7 +63,7 @@ async fn rollback_keeps_old_and_new_values_without_a_flag() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn handover_after_the_end_keeps_the_twins_without_a_flag() {
     let bed = during_outage().await;
     bed.reach(MigrationPhase::Completed).await;
@@ -74,7 +75,7 @@ async fn handover_after_the_end_keeps_the_twins_without_a_flag() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn group_that_is_pointed_home_without_a_move_keeps_its_twins() {
     let bed = AzureBed::realistic().await;
     bed.create_group().await;
@@ -93,7 +94,7 @@ async fn group_that_is_pointed_home_without_a_move_keeps_its_twins() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn new_leader_does_not_undo_a_deletion() {
     let bed = during_outage().await;
     bed.set_outage(A, false).await;
@@ -106,7 +107,7 @@ async fn new_leader_does_not_undo_a_deletion() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn sleeper_that_arrives_weeks_after_the_end_gets_its_twin() {
     let bed = with_twins().await;
     bed.lose_first_hub("").await;
@@ -128,7 +129,7 @@ async fn assert_left_behind(bed: &AzureBed) {
     assert_eq!(bed.twin_values(FIRST, B).await, both(json!({})));
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn device_that_has_lived_a_week_without_its_twin_does_not_get_it() {
     let bed = during_outage().await;
     bed.clock.advance(Duration::from_hours(8 * 24));
@@ -139,7 +140,7 @@ async fn device_that_has_lived_a_week_without_its_twin_does_not_get_it() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn evacuation_that_accepts_the_loss_restores_nothing() {
     let bed = with_twins().await;
     bed.lose_first_hub("--accept TWIN_NOT_CARRIED").await;
@@ -151,7 +152,7 @@ async fn evacuation_that_accepts_the_loss_restores_nothing() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn policy_that_resets_twins_is_obeyed() {
     let bed = with_twins().await;
     let mut enrollment = bed.dps.enrollment(&FIRST.parse().unwrap()).await.unwrap();
@@ -167,7 +168,7 @@ async fn policy_that_resets_twins_is_obeyed() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn rejected_twin_holds_only_its_device() {
     let bed = during_outage().await;
     // Each twin is valid, but their tags together exceed 8 KB.
@@ -186,7 +187,7 @@ async fn rejected_twin_holds_only_its_device() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn member_is_not_instructed_while_its_twin_cannot_be_written() {
     let bed = during_outage().await;
     bed.run(fail("hub.twin.patch", 500, None, 1_000)).await;
@@ -201,7 +202,7 @@ async fn member_is_not_instructed_while_its_twin_cannot_be_written() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn rollback_from_a_dead_target_ends_with_now() {
     let bed = during_outage().await;
     bed.set_outage(B, true).await;
@@ -213,7 +214,7 @@ async fn rollback_from_a_dead_target_ends_with_now() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn forget_is_refused_while_a_twin_waits() {
     let bed = during_outage().await;
     bed.reach(MigrationPhase::Completed).await;
@@ -228,7 +229,7 @@ async fn forget_is_refused_while_a_twin_waits() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn forget_is_refused_while_a_device_is_left_at_the_lost_hub() {
     let bed = with_twins().await;
     bed.lose_first_hub("--accept TWIN_NOT_CARRIED").await;
@@ -241,7 +242,7 @@ async fn forget_is_refused_while_a_device_is_left_at_the_lost_hub() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn status_and_diagnosis_say_that_the_hub_answers_again() {
     let bed = with_twins().await;
     bed.lose_first_hub("").await;
@@ -253,7 +254,7 @@ async fn status_and_diagnosis_say_that_the_hub_answers_again() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn handover_home_redirects_a_sleeper_that_has_never_left() {
     let bed = with_twins().await;
     bed.lose_first_hub("").await;
@@ -269,7 +270,7 @@ async fn handover_home_redirects_a_sleeper_that_has_never_left() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn way_home_holds_a_device_whose_modules_have_survived() {
     let bed = with_twins().await;
     bed.add_module(FIRST, A).await;
@@ -286,7 +287,7 @@ async fn way_home_holds_a_device_whose_modules_have_survived() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn device_that_is_deleted_during_the_outage_delays_no_twin() {
     let bed = during_outage().await;
     bed.delete_identities(&units(1), B).await;
@@ -296,7 +297,7 @@ async fn device_that_is_deleted_during_the_outage_delays_no_twin() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn device_that_another_tool_disables_during_the_outage_stays_out() {
     let bed = during_outage().await;
     let mut identity = bed.hubs[B].identity(&device(FIRST)).await.unwrap();
@@ -307,7 +308,7 @@ async fn device_that_another_tool_disables_during_the_outage_stays_out() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn forget_is_refused_while_a_straggler_is_back_but_redirected() {
     let bed = with_twins().await;
     bed.lose_first_hub("").await;
@@ -336,7 +337,7 @@ async fn with_initial_twin(initial: Value, old: Value) -> AzureBed {
     bed
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn app_that_saves_a_whole_twin_has_not_chosen_the_initial_values() {
     let bed =
         with_initial_twin(json!({ "interval": 300, "limit": 90 }), json!({ "interval": 10, "limit": 60 }))
@@ -350,7 +351,7 @@ async fn app_that_saves_a_whole_twin_has_not_chosen_the_initial_values() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn rewrite_of_the_only_initial_value_is_a_conflict() {
     let bed = with_initial_twin(json!({ "interval": 300 }), json!({ "interval": 10 })).await;
     bed.write_twin(FIRST, B, json!({ "interval": 300 })).await;
@@ -360,7 +361,7 @@ async fn rewrite_of_the_only_initial_value_is_a_conflict() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn twins_wait_for_a_hub_without_daily_messages() {
     let bed = during_outage().await;
     let use_messages = async |used: u32| {

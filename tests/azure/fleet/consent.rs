@@ -3,6 +3,7 @@
 use berth_azure::hub::DeviceStatus;
 use berth_client::v1;
 use berth_emulator::Command;
+use berth_sim::{apply, simulated};
 use berth_tests::process::eventually;
 use serde_json::json;
 
@@ -57,7 +58,7 @@ impl Fleet {
     }
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn command_refuses_each_loss_until_it_is_accepted() {
     for (fact, kind) in LOSSES {
         let mut fleet = Fleet::with(&[], fact).await;
@@ -76,7 +77,7 @@ async fn command_refuses_each_loss_until_it_is_accepted() {
     }
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn every_entry_point_refuses_a_loss() {
     let mut fleet = Fleet::start(&[]).await;
     fleet.run(&format!("hub cordon {C}")).await;
@@ -103,7 +104,7 @@ async fn every_entry_point_refuses_a_loss() {
     fleet.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn leader_holds_each_loss_that_no_plan_has_seen() {
     for (fact, kind) in LOSSES {
         let mut fleet = Fleet::with(&[], fact).await;
@@ -116,7 +117,7 @@ async fn leader_holds_each_loss_that_no_plan_has_seen() {
     }
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn hook_holds_a_loss_and_moves_the_other_members() {
     for (fact, kind) in
         [(Fact::OldTwin, "TWIN_OVERWRITTEN"), (Fact::Module, "MODULES"), (Fact::Queue, "QUEUED_MESSAGES")]
@@ -133,7 +134,7 @@ async fn hook_holds_a_loss_and_moves_the_other_members() {
     }
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn hold_ends_with_its_cause() {
     let mut fleet = Fleet::with(&[], Fact::Queue).await;
     fleet.move_unplanned(v1::MigrationMode::Handover).await;
@@ -144,7 +145,7 @@ async fn hold_ends_with_its_cause() {
     fleet.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn next_leader_keeps_the_consent_and_the_holds() {
     let mut fleet = Fleet::with(&[], Fact::Child).await;
     fleet.move_unplanned(v1::MigrationMode::Handover).await;
@@ -158,7 +159,7 @@ async fn next_leader_keeps_the_consent_and_the_holds() {
     fleet.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn unread_member_waits_until_that_is_accepted() {
     let mut fleet = Fleet::start(&[]).await;
     fleet.bed.run(fail("hub.query", 500, None, 9_999)).await;
@@ -169,7 +170,7 @@ async fn unread_member_waits_until_that_is_accepted() {
     fleet.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn every_interface_shows_that_a_move_is_blocked() {
     let mut fleet = Fleet::with(&[], Fact::Module).await;
     fleet.move_unplanned(v1::MigrationMode::Handover).await;
@@ -195,7 +196,7 @@ async fn every_interface_shows_that_a_move_is_blocked() {
     fleet.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn watch_fails_once_only_held_members_remain() {
     let mut fleet = Fleet::with(&[], Fact::Module).await;
     fleet.move_unplanned(v1::MigrationMode::Handover).await;
@@ -208,7 +209,7 @@ async fn watch_fails_once_only_held_members_remain() {
     fleet.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn watch_fails_if_azure_has_not_confirmed_a_member() {
     let mut fleet = Fleet::start(&[]).await;
     fleet.run(&format!("migrate create m0 m1 --to {B} --automatic --cut-over")).await;
@@ -221,7 +222,7 @@ async fn watch_fails_if_azure_has_not_confirmed_a_member() {
     fleet.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn command_of_a_group_is_withheld_until_its_risks_are_accepted() {
     for (fact, kind) in [(Fact::Module, "MODULES"), (Fact::Revoked, "REVOKED")] {
         let fleet = Fleet::with(&[Trait::Group, Trait::NoHook], fact).await;
@@ -242,7 +243,7 @@ async fn command_of_a_group_is_withheld_until_its_risks_are_accepted() {
     }
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn cut_over_switches_no_wave_during_an_outage() {
     for (service, kind) in [(B, "DESTINATION_DOWN"), (DPS, "DPS_DOWN")] {
         let mut fleet = Fleet::start(&[]).await;
@@ -258,7 +259,7 @@ async fn cut_over_switches_no_wave_during_an_outage() {
     }
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn member_that_is_held_after_a_switch_returns_with_a_rollback() {
     let mut fleet = Fleet::with(&[], Fact::Module).await;
     fleet.move_unplanned(v1::MigrationMode::CutOver).await;
@@ -270,7 +271,7 @@ async fn member_that_is_held_after_a_switch_returns_with_a_rollback() {
     fleet.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn rollback_is_not_refused_but_holds_a_loss() {
     let mut fleet = after_handover(&[]).await;
     fleet.add_old_twin(A).await;
@@ -281,7 +282,7 @@ async fn rollback_is_not_refused_but_holds_a_loss() {
     fleet.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn only_an_urgent_rollback_waits_for_no_queue() {
     for (flag, expected) in [("--follow", B), ("--now", A)] {
         let mut fleet = after_handover(&[]).await;
@@ -294,7 +295,7 @@ async fn only_an_urgent_rollback_waits_for_no_queue() {
     }
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn evacuation_is_its_own_consent() {
     let mut fleet = Fleet::with(&[], Fact::Module).await;
     let output = fleet.run(&format!("evacuate {A} --to {B} --reason test")).await;
@@ -304,7 +305,7 @@ async fn evacuation_is_its_own_consent() {
     fleet.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn registry_shows_the_modules_of_a_hub_that_refuses_queries() {
     let mut fleet = Fleet::with(&[], Fact::Module).await;
     fleet.refuse(A, "hub.query").await;
@@ -332,17 +333,17 @@ async fn expect_no_command(flags: &str, restarts: bool) {
     fleet.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn command_stays_withheld_while_a_revocation_is_stored() {
     expect_no_command("", false).await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn next_leader_withholds_the_command_for_a_later_wave() {
     expect_no_command("--wave 1 --wave rest", true).await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn command_appears_once_the_cause_in_a_later_wave_is_gone() {
     let fleet = Fleet::with(&[Trait::Group, Trait::NoHook], Fact::Revoked).await;
     fleet.bed.berth(&format!("migrate create m1 m0 --to {B} --automatic --wave 1 --wave rest")).await;
@@ -352,7 +353,7 @@ async fn command_appears_once_the_cause_in_a_later_wave_is_gone() {
     fleet.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn dry_run_of_a_rollback_does_not_advise_to_resume_the_move() {
     let fleet = after_handover(&[]).await;
     fleet.add_old_twin(A).await;
@@ -361,7 +362,7 @@ async fn dry_run_of_a_rollback_does_not_advise_to_resume_the_move() {
     fleet.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn registry_shows_the_modules_of_a_hub_that_throttles_queries() {
     let mut fleet = Fleet::with(&[], Fact::Module).await;
     fleet.bed.run(fail("hub.query", 429, None, 9_999)).await;
@@ -371,7 +372,7 @@ async fn registry_shows_the_modules_of_a_hub_that_throttles_queries() {
     fleet.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn refused_start_names_a_command_that_works() {
     let fleet = Fleet::start(&[]).await;
     fleet.bed.berth(&format!("migrate create m0 --to {B} --cut-over")).await;
@@ -383,7 +384,7 @@ async fn refused_start_names_a_command_that_works() {
     fleet.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn status_names_the_hooks_hold_of_an_instructed_member() {
     let mut fleet = Fleet::start(&[Trait::Group]).await;
     fleet.move_unplanned(v1::MigrationMode::Handover).await;
@@ -423,18 +424,18 @@ async fn register_beside(event: Command) -> String {
     hub
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn hook_holds_a_member_whose_message_arrives_during_its_check() {
     let message = Command::Queue { hub: A.to_owned(), device: "m0".to_owned(), messages: 1 };
     assert_eq!(register_beside(message).await, A);
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn hook_holds_a_member_whose_second_read_fails() {
     assert_eq!(register_beside(fail("hub.twin.get", 500, None, 9_999)).await, A);
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn member_is_checked_soon_after_the_hook_has_held_it_for_its_queue() {
     let mut fleet = Fleet::with(&[Trait::Group], Fact::Queue).await;
     fleet.move_unplanned(v1::MigrationMode::Handover).await;
@@ -447,7 +448,7 @@ async fn member_is_checked_soon_after_the_hook_has_held_it_for_its_queue() {
     fleet.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn urgent_rollback_does_not_wait_for_a_hub_that_throttles_twin_reads() {
     let fleet = after_handover(&[]).await;
     let fault = json!({ "operation": "hub.twin.get", "host": A, "status": 429, "count": 9_999 });
@@ -457,7 +458,7 @@ async fn urgent_rollback_does_not_wait_for_a_hub_that_throttles_twin_reads() {
     fleet.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn plan_that_has_missed_the_modules_prints_no_command() {
     let fleet = Fleet::with(&[Trait::Group, Trait::NoHook], Fact::Module).await;
     fleet.bed.run(fail("hub.query", 429, None, 9_999)).await;
@@ -475,7 +476,7 @@ async fn plan_that_has_missed_the_modules_prints_no_command() {
     fleet.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn outage_of_the_source_releases_no_command() {
     let fleet = Fleet::with(&[Trait::Group, Trait::NoHook], Fact::Revoked).await;
     fleet.bed.berth(&format!("migrate create m1 m0 --to {B} --automatic --wave 1 --wave rest")).await;

@@ -2,6 +2,7 @@
 
 use berth_client::v1::MigrationPhase;
 use berth_emulator::MoveCopiesStatus;
+use berth_sim::{apply, simulated};
 use serde_json::json;
 
 use super::case::Trait;
@@ -45,7 +46,7 @@ impl Fleet {
     }
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn no_kind_of_move_enables_a_revoked_device() {
     let moves = [
         format!("migrate create m0 --to {B} --automatic --nudge reprovision"),
@@ -72,7 +73,7 @@ async fn no_kind_of_move_enables_a_revoked_device() {
     }
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn rollback_holds_a_revoked_device_until_it_is_enabled() {
     let mut fleet = after_handover(&[]).await;
     fleet.revoke(B).await;
@@ -87,7 +88,7 @@ async fn rollback_holds_a_revoked_device_until_it_is_enabled() {
     fleet.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn revocation_during_a_disconnect_pauses_nothing() {
     let mut fleet = Fleet::start(&[]).await;
     fleet.run(&format!("migrate create m0 --to {B} --disconnect 10m")).await;
@@ -104,7 +105,7 @@ async fn revocation_during_a_disconnect_pauses_nothing() {
     fleet.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn marker_is_released_at_a_third_hub() {
     let mut fleet = Fleet::start(&[]).await;
     fleet.run(&format!("migrate create m0 --to {B} --automatic --disconnect 10m")).await;
@@ -116,7 +117,7 @@ async fn marker_is_released_at_a_third_hub() {
     fleet.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn next_leader_releases_a_marker_at_a_third_hub() {
     let mut fleet = Fleet::start(&[]).await;
     fleet.run(&format!("migrate create m0 m1 --to {B} --automatic --disconnect 10m")).await;
@@ -134,7 +135,7 @@ async fn next_leader_releases_a_marker_at_a_third_hub() {
     fleet.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn handover_leaves_devices_alone_until_its_destination_is_back() {
     let mut fleet = Fleet::start(&[]).await;
     fleet.set_outage(B, true).await;
@@ -150,7 +151,7 @@ async fn handover_leaves_devices_alone_until_its_destination_is_back() {
     fleet.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn nudges_stop_if_the_destination_fails_during_a_move() {
     let mut fleet = Fleet::start(&[]).await;
     fleet.run(&format!("migrate create m0 --to {B} --automatic --cut-over --nudge reprovision")).await;
@@ -163,7 +164,7 @@ async fn nudges_stop_if_the_destination_fails_during_a_move() {
     fleet.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn rollback_disconnects_nothing_while_its_destination_is_offline() {
     let mut fleet = after_handover(&[]).await;
     fleet.run(&format!("hub offline {A}")).await;
@@ -176,7 +177,7 @@ async fn rollback_disconnects_nothing_while_its_destination_is_offline() {
     fleet.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn refusal_shows_the_status_and_text_of_azure() {
     let item = json!({ "registrationId": "m0", "errorCode": 409_201, "errorStatus": "not today" });
     let refused_item = json!({ "isSuccessful": false, "errors": [item] });
@@ -207,7 +208,7 @@ async fn refusal_shows_the_status_and_text_of_azure() {
     }
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn move_between_hubs_without_twins_runs_and_says_what_it_did_not_check() {
     let mut fleet = Fleet::start(&[]).await;
     fleet.bed.run(fail("hub.twin", 403, None, 1_000)).await;
@@ -219,14 +220,14 @@ async fn move_between_hubs_without_twins_runs_and_says_what_it_did_not_check() {
     fleet.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn history_records_a_twin_that_is_not_carried() {
     let mut fleet = after_handover(&[Trait::Resets]).await;
     fleet.wait_for("migrate status 1 --verbose", "DPS does not carry its twin").await;
     fleet.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn failed_registration_shows_the_error_code_of_dps() {
     let mut fleet = Fleet::start(&[]).await;
     fleet.set_outage(C, true).await;

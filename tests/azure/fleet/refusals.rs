@@ -1,6 +1,7 @@
 //! Moves between hubs that respond, but refuse some calls.
 
 use berth_emulator::{Command, MoveCopiesStatus, Tier};
+use berth_sim::{apply, simulated};
 use serde_json::json;
 
 use super::case::Trait;
@@ -54,7 +55,7 @@ impl Fleet {
     }
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn basic_hub_shows_a_revocation_in_its_registry() {
     let fleet = Fleet::configured(&[], |config| {
         config.hubs[0].tier = Tier::B1;
@@ -63,21 +64,21 @@ async fn basic_hub_shows_a_revocation_in_its_registry() {
     fleet.await.expect_revocation_to_hold().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn only_enabled_devices_leave_a_hub_without_messages() {
     let fleet = Fleet::start(&[]).await;
     fleet.set_messages_used(A, 100).await;
     fleet.expect_revocation_to_hold().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn refused_twin_read_falls_back_to_the_registry() {
     let fleet = Fleet::start(&[]).await;
     fleet.refuse(A, "hub.twin").await;
     fleet.expect_revocation_to_hold().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn member_waits_until_its_destination_has_messages() {
     let mut fleet = Fleet::start(&[]).await;
     fleet.set_messages_used(B, 100).await;
@@ -91,7 +92,7 @@ async fn member_waits_until_its_destination_has_messages() {
     fleet.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn target_without_messages_fails_the_requirement() {
     let fleet = Fleet::start(&[]).await;
     fleet.set_messages_used(B, 100).await;
@@ -102,7 +103,7 @@ async fn target_without_messages_fails_the_requirement() {
     fleet.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn member_waits_for_a_source_that_has_closed() {
     for traits in [&[][..], &[Trait::Group]] {
         let mut fleet = Fleet::close_source_during_move(traits).await;
@@ -116,14 +117,14 @@ async fn member_waits_for_a_source_that_has_closed() {
     }
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn next_leader_knows_that_the_source_was_readable() {
     let mut fleet = Box::pin(Fleet::close_source_during_move(&[]).await.restart()).await;
     fleet.wait_for_members(1, "IDENTITY_REFUSED").await;
     fleet.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn move_that_starts_with_a_closed_source_needs_consent() {
     let mut fleet = Fleet::start(&[]).await;
     fleet.refuse(A, "hub").await;
@@ -134,7 +135,7 @@ async fn move_that_starts_with_a_closed_source_needs_consent() {
     fleet.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn urgent_rollback_that_starts_with_a_closed_origin_proceeds() {
     let mut fleet = after_handover(&[]).await;
     fleet.refuse(B, "hub").await;
@@ -143,7 +144,7 @@ async fn urgent_rollback_that_starts_with_a_closed_origin_proceeds() {
     fleet.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn hook_holds_a_member_until_the_registry_has_shown_it() {
     let mut fleet = Fleet::configured(&[Trait::Group], |config| config.hubs[0].tier = Tier::B1).await;
     fleet.revoke(A).await;

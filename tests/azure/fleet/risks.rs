@@ -7,6 +7,7 @@ use berth_azure::hub::{DeviceCapabilities, DeviceStatus, Identity, TwinChange};
 use berth_azure::id::RegistrationId;
 use berth_core::risk::RiskKinds;
 use berth_emulator::{Command, MoveCopiesStatus};
+use berth_sim::{apply, simulated};
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
@@ -132,7 +133,7 @@ impl Fleet {
              Content-Length: {}\r\n\r\n{body}",
             body.len()
         );
-        let mut stream = tokio::net::TcpStream::connect(&host).await.unwrap();
+        let mut stream = berth_host::net::TcpStream::connect(&[host.parse().unwrap()]).await.unwrap();
         stream.write_all(request.as_bytes()).await.unwrap();
         let mut response = String::new();
         stream.read_to_string(&mut response).await.unwrap();
@@ -183,17 +184,17 @@ async fn compare_combinations(traits: &[Trait]) {
     }
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn predictions_come_true() {
     compare_combinations(&[]).await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn predictions_come_true_for_a_group_that_resets_twins() {
     compare_combinations(&[Trait::Group, Trait::Resets]).await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn every_entry_point_reports_the_same_risks() {
     let states: [(Fact, &[&str], &str); 8] = [
         (Fact::NoRecord, &["TWIN_NOT_CARRIED"], "will not carry twins"),
@@ -266,7 +267,7 @@ pub async fn after_handover(traits: &[Trait]) -> Fleet {
     fleet
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn healthy_handover_and_its_rollback_have_no_risk() {
     let mut fleet = after_handover(&[]).await;
     assert_kinds(&fleet.run(&format!("migrate create m1 --to {B} --json")).await, &[]);
@@ -274,7 +275,7 @@ async fn healthy_handover_and_its_rollback_have_no_risk() {
     fleet.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn rollback_has_the_risks_of_the_swapped_hubs() {
     let mut fleet = after_handover(&[Trait::Resets]).await;
     fleet.add_old_twin(A).await;
@@ -286,7 +287,7 @@ async fn rollback_has_the_risks_of_the_swapped_hubs() {
     fleet.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn identities_outside_the_sample_are_counted() {
     let mut fleet = Fleet::start(&[]).await;
     let plan = format!("migrate plan --from {A} --to {B} --enrollments 1 --json");
@@ -297,7 +298,7 @@ async fn identities_outside_the_sample_are_counted() {
     fleet.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn http_starts_a_move_with_a_disconnect() {
     let fleet = Fleet::start(&[]).await;
     let body = |seconds: u32| json!({ "spec": { "selector": { "hub": A }, "target": { "hub": B } }, "disconnect_seconds": seconds });

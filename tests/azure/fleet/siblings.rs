@@ -1,5 +1,6 @@
 //! Each way to a loss has the guard of its siblings.
 
+use berth_sim::{apply, simulated};
 use serde_json::json;
 
 use super::risks::{A, B, Fact};
@@ -12,7 +13,7 @@ async fn with_unscoped_device() -> Fleet {
     fleet
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn cut_over_without_a_lever_needs_consent_at_every_entry_point() {
     let mut fleet = with_unscoped_device().await;
     let (code, refusal) = fleet.bed.try_berth(&format!("migrate run fixed --to {B} --cut-over --yes")).await;
@@ -31,7 +32,7 @@ async fn cut_over_without_a_lever_needs_consent_at_every_entry_point() {
     fleet.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn automatic_cut_over_without_a_lever_needs_no_flag() {
     let mut fleet = with_unscoped_device().await;
     fleet.run(&format!("migrate create fixed --to {B} --cut-over --automatic")).await;
@@ -49,7 +50,7 @@ async fn with_unreachable_straggler() -> Fleet {
     fleet
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn forget_refuses_an_unreachable_straggler() {
     let mut fleet = with_unreachable_straggler().await;
     let (code, refusal) = fleet.bed.try_berth("migrate forget 1").await;
@@ -58,7 +59,7 @@ async fn forget_refuses_an_unreachable_straggler() {
     fleet.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn forget_needs_no_flag_once_the_straggler_has_arrived() {
     let mut fleet = with_unreachable_straggler().await;
     fleet.register_until_at(0, B).await;
@@ -66,7 +67,7 @@ async fn forget_needs_no_flag_once_the_straggler_has_arrived() {
     fleet.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn forget_needs_no_flag_once_the_straggler_is_removed() {
     let mut fleet = with_unreachable_straggler().await;
     fleet.bed.decommission("m0", A).await;
@@ -75,7 +76,7 @@ async fn forget_needs_no_flag_once_the_straggler_is_removed() {
     fleet.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn advice_to_accept_a_loss_says_that_it_ends_a_pause() {
     let mut fleet = Fleet::start(&[]).await;
     fleet.run(&format!("migrate create m0 --to {B}")).await;

@@ -2,6 +2,7 @@
 
 use berth_azure::IfMatch;
 use berth_azure::hub::{MethodCall, Service};
+use berth_sim::{apply, simulated};
 use http::header::IF_MATCH;
 use http::{HeaderMap, Method};
 use serde_json::{Value, json};
@@ -51,7 +52,7 @@ async fn statuses(test: &GatewayTest) -> [String; 2] {
     [status(A).await, status(B).await]
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn disabling_and_enabling_reach_both_hubs_and_keep_their_keys() {
     let test = switched_onto_copy(|_| ()).await;
     create_at(&test, HUBS[2], ID).await;
@@ -71,7 +72,7 @@ async fn disabling_and_enabling_reach_both_hubs_and_keep_their_keys() {
     test.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn enabling_keeps_a_revocation_that_was_made_at_the_hub() {
     let test = switched_onto_copy(|_| ()).await;
     assert_eq!(set_status(&test.bed.hubs[A], "disabled").await.0, 200);
@@ -82,7 +83,7 @@ async fn enabling_keeps_a_revocation_that_was_made_at_the_hub() {
     test.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn enabling_reaches_both_hubs_after_lookups_have_switched() {
     let test = GatewayTest::start().await;
     test.add_connected("a-", A, 1).await;
@@ -98,7 +99,7 @@ async fn enabling_reaches_both_hubs_after_lookups_have_switched() {
     test.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn wrong_etag_changes_nothing() {
     let test = switched_onto_copy(|_| ()).await;
     let body = json!({ "deviceId": ID, "status": "disabled" }).to_string();
@@ -109,7 +110,7 @@ async fn wrong_etag_changes_nothing() {
     test.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn repeated_disabling_reaches_a_copy_whose_hub_was_down() {
     let test = switched_onto_copy(impatient).await;
     test.bed.set_outage(A, true).await;
@@ -126,7 +127,7 @@ async fn repeated_disabling_reaches_a_copy_whose_hub_was_down() {
     test.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn repeated_deletion_reaches_the_leftover_of_an_ended_evacuation() {
     let test = GatewayTest::start().await;
     test.bed.seed_and_assign("a-", A, 1).await;
@@ -147,7 +148,7 @@ async fn repeated_deletion_reaches_the_leftover_of_an_ended_evacuation() {
     test.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn deletion_reaches_the_source_while_the_mapped_hub_is_down() {
     let test = switched_onto_copy(impatient).await;
     test.bed.set_outage(B, true).await;
@@ -162,7 +163,7 @@ async fn deletion_reaches_the_source_while_the_mapped_hub_is_down() {
     test.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn cut_over_without_a_copy_changes_the_identity_at_the_source() {
     let test = GatewayTest::start().await;
     test.add_connected("a-", A, 2).await;
@@ -177,7 +178,7 @@ async fn cut_over_without_a_copy_changes_the_identity_at_the_source() {
     test.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn hub_of_a_sighting_is_only_named() {
     let test = seen_elsewhere().await;
     let (status, body) = set_status(&test.app, "disabled").await;
@@ -186,7 +187,7 @@ async fn hub_of_a_sighting_is_only_named() {
     test.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn deleting_a_module_leaves_both_identities() {
     let test = switched_onto_copy(|_| ()).await;
     let path = ["devices", ID, "modules", "m"];
@@ -201,7 +202,7 @@ async fn deleting_a_module_leaves_both_identities() {
     test.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn deletion_outside_a_move_is_one_call_to_azure() {
     let test = GatewayTest::start().await;
     test.bed.seed_and_assign("a-", A, 1).await;
@@ -217,7 +218,7 @@ async fn deletion_outside_a_move_is_one_call_to_azure() {
     test.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn device_without_a_mapping_is_disabled_and_deleted() {
     let test = GatewayTest::start().await;
     create_at(&test, B, ID).await;
@@ -228,7 +229,7 @@ async fn device_without_a_mapping_is_disabled_and_deleted() {
     test.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn disabling_replaces_the_marker_of_a_disconnect() {
     let test = switched_onto_copy(|_| ()).await;
     let mut identity = read(&test.bed.hubs[A]).await;

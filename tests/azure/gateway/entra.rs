@@ -6,6 +6,7 @@ use berth_azure::hub::{self, DeviceStatus, Identity};
 use berth_azure::id::HostName;
 use berth_azure::{Credential, Endpoints, HUB_SCOPE, IfMatch, KeySource, StoredToken, System, Transport};
 use berth_gateway::config::{EntraSettings, TlsSettings};
+use berth_sim::{apply, simulated};
 use berth_tests::issuer::{MockIssuer, SigningKey, TENANT, entra_claims as claims};
 
 use super::{GatewayTest, HOST, device};
@@ -14,7 +15,7 @@ use crate::bed::HUBS;
 const READER: &str = "aaaaaaaa-0000-0000-0000-000000000001";
 const UNAUTHORIZED: &str = "aaaaaaaa-0000-0000-0000-000000000002";
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn access_token_grants_only_the_callers_policy() {
     let issuer = SigningKey::rsa("k1");
     let publisher = MockIssuer::with_keys(&[&issuer]).await;

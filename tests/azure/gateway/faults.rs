@@ -1,5 +1,7 @@
 //! The gateway counts the failures that an operator must fix, and no others.
 
+use berth_sim::{apply, simulated};
+
 use super::*;
 use crate::bed::fail;
 
@@ -18,7 +20,7 @@ async fn ping(test: &GatewayTest, id: &str) -> u16 {
     send(&test.app, Method::POST, &["twins", id, "methods"], headers, r#"{"methodName":"ping"}"#).await.0
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn answer_of_a_hub_decides_the_cause() {
     for (status, expected) in [(401, "hub_credential"), (503, "hub_unreachable"), (504, "")] {
         let test = GatewayTest::start().await;
@@ -30,7 +32,7 @@ async fn answer_of_a_hub_decides_the_cause() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn missing_credential_counts() {
     let test = GatewayTest::with_settings(|settings| {
         settings.azure.hub_credentials.as_mut().unwrap().remove(HUBS[1]);
@@ -42,7 +44,7 @@ async fn missing_credential_counts() {
     test.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn state_of_a_device_never_counts() {
     let test = GatewayTest::start().await;
     test.bed.seed_and_assign("asleep-", HUBS[0], 1).await;

@@ -5,6 +5,7 @@ use std::time::Duration;
 use berth_amqp::{Address, Client, Feedback, FeedbackReceiver, Message, Settlement};
 use berth_client::v1::{ApplyRequest, DesiredHub, DesiredTopology};
 use berth_emulator::Command;
+use berth_sim::{apply, simulated};
 use http::{HeaderMap, Method};
 
 use super::{GatewayTest, HOST, app, send};
@@ -23,7 +24,8 @@ async fn prepare(test: &GatewayTest) -> Client {
 }
 
 async fn connect(test: &GatewayTest) -> Client {
-    let stream = tokio::net::TcpStream::connect(test.gateway.addresses().amqp.unwrap()).await.unwrap();
+    let stream =
+        berth_host::net::TcpStream::connect(&[test.gateway.addresses().amqp.unwrap()]).await.unwrap();
     stream.set_nodelay(true).unwrap();
     Client::connect(stream, HOST, test.app.amqp_token().await.unwrap().expose()).await.unwrap()
 }
@@ -61,7 +63,7 @@ async fn status(test: &GatewayTest, method: Method, rest: &[&str]) -> u16 {
     send(&test.app, method, &[&PATH, rest].concat(), HeaderMap::new(), "").await.0
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn batches_of_all_hubs_return_until_completed() {
     let test = GatewayTest::start().await;
     let client = prepare(&test).await;
@@ -94,7 +96,7 @@ async fn batches_of_all_hubs_return_until_completed() {
     test.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn listener_survives_an_outage_and_reads_added_hubs() {
     let test = GatewayTest::start().await;
     let client = prepare(&test).await;
@@ -117,7 +119,7 @@ async fn listener_survives_an_outage_and_reads_added_hubs() {
     test.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn https_lock_tokens_settle_at_their_hub() {
     let test = GatewayTest::start().await;
     let client = prepare(&test).await;
@@ -145,7 +147,7 @@ async fn https_lock_tokens_settle_at_their_hub() {
     test.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn hub_connection_renews_a_refused_access_token() {
     let file = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(&file, ARM_TOKEN).unwrap();

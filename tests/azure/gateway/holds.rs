@@ -5,6 +5,7 @@ use berth_azure::hub::MethodCall;
 use berth_client::v1::{GetRequest, ReconcileDeviceRequest, get_request};
 use berth_emulator::Command;
 use berth_gateway::Settings;
+use berth_sim::{apply, simulated};
 use berth_tests::process::eventually;
 use futures_util::future::join_all;
 use serde_json::{Value, json};
@@ -102,7 +103,7 @@ async fn disable(test: &GatewayTest) {
     test.app.invoke(&device(ID), &MethodCall::new("ping")).await.unwrap_err();
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn switch_onto_a_copy_holds_writes_until_the_device_arrives() {
     let test = switched_onto_copy(impatient).await;
     assert_held(&test, "wait until it registers").await;
@@ -114,14 +115,14 @@ async fn switch_onto_a_copy_holds_writes_until_the_device_arrives() {
     test.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn accept_loss_writes_at_the_copy() {
     let test = switched_onto_copy(|settings| settings.accept_loss = Some(true)).await;
     assert_written_at(&test, B).await;
     test.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn accept_loss_takes_no_fallback() {
     let test = GatewayTest::with_settings(|settings| {
         (settings.accept_loss, settings.timeout_seconds) = (Some(true), Some(3));
@@ -136,7 +137,7 @@ async fn accept_loss_takes_no_fallback() {
     assert_eq!(test.bed.azure.calls().get(&("hub.twin.patch", 200)), None);
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn leftover_takes_no_write_until_the_sighting_is_dismissed() {
     let test = seen_elsewhere().await;
     assert_held(&test, "berth reconcile resolve").await;
@@ -160,7 +161,7 @@ pub(super) async fn seen_elsewhere() -> GatewayTest {
     test
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn held_items_do_not_hold_the_others() {
     let test = GatewayTest::start().await;
     test.bed.seed_and_assign("a-", A, 40).await;
@@ -180,7 +181,7 @@ async fn held_items_do_not_hold_the_others() {
     test.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn held_item_is_sent_when_its_device_arrives() {
     let test = GatewayTest::start().await;
     test.bed.seed_and_assign("a-", A, 1).await;
@@ -202,7 +203,7 @@ async fn held_item_is_sent_when_its_device_arrives() {
     test.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn copy_of_a_disabled_device_takes_no_write() {
     let test = GatewayTest::with_settings(impatient).await;
     test.add_connected("a-", A, 1).await;
@@ -213,7 +214,7 @@ async fn copy_of_a_disabled_device_takes_no_write() {
     test.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn disabled_device_without_a_copy_takes_twin_writes_at_the_source() {
     let test = GatewayTest::start().await;
     test.add_connected("a-", A, 1).await;
@@ -225,7 +226,7 @@ async fn disabled_device_without_a_copy_takes_twin_writes_at_the_source() {
     test.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn held_message_says_that_its_way_out_ends_a_pause() {
     let test = GatewayTest::with_settings(impatient).await;
     test.bed.seed_and_assign("a-", A, 1).await;

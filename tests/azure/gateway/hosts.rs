@@ -3,11 +3,12 @@
 use berth_client::v1;
 use berth_reconcile::{AzureApi as _, HttpAzureApi};
 use berth_server::config::AzureConfig;
+use berth_sim::{apply, simulated};
 
 use super::*;
 use crate::bed::emulator;
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn every_mix_of_host_names_reaches_the_hub() {
     // Each hub has its own mix of names in the topology, the credential's key and the connection string.
     let forms = ["", "device.", "Service."];

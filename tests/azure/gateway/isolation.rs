@@ -1,10 +1,11 @@
 //! Trouble at some hubs, or with some IDs, does not reach the calls to other hubs.
 
+use berth_host::net::TcpListener;
+use berth_sim::{apply, simulated};
 use futures_util::StreamExt as _;
 use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
 use serde_json::json;
-use tokio::net::TcpListener;
 
 use super::*;
 use crate::bed::fail;
@@ -39,7 +40,7 @@ async fn call(test: &GatewayTest, kind: Kind, id: &str) -> (u16, String) {
 
 /// Calls a device at each of three hubs that never respond, until the gateway refuses. Then calls the fourth hub.
 async fn three_hung_hubs_leave_permits(kind: Kind) {
-    let silent = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let silent = TcpListener::bind(([127, 0, 0, 1], 0).into()).unwrap();
     let test = GatewayTest::with_settings(|settings| {
         settings.limits =
             LimitSettings { calls: Some(LIMIT), methods: Some(LIMIT), ..LimitSettings::default() };
@@ -71,22 +72,22 @@ async fn three_hung_hubs_leave_permits(kind: Kind) {
     test.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn hung_hubs_leave_permits_for_reads() {
     three_hung_hubs_leave_permits(Kind::Read).await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn hung_hubs_leave_permits_for_methods() {
     three_hung_hubs_leave_permits(Kind::Method).await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn hung_hubs_leave_permits_for_writes() {
     three_hung_hubs_leave_permits(Kind::Write).await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn hung_hubs_leave_permits_for_bulk_changes() {
     three_hung_hubs_leave_permits(Kind::Bulk).await;
 }
@@ -95,7 +96,7 @@ fn missed_twin_reads(test: &GatewayTest) -> u64 {
     test.bed.azure.calls().get(&("hub.twin.get", 404)).copied().unwrap_or_default()
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn calls_for_a_missed_id_share_their_searches() {
     let test = GatewayTest::start().await;
     assert_eq!(call(&test, Kind::Read, "mistyped").await.0, 404);
@@ -108,7 +109,7 @@ async fn calls_for_a_missed_id_share_their_searches() {
     test.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn device_that_appears_after_a_miss_is_found() {
     let test = GatewayTest::start().await;
     assert_eq!(call(&test, Kind::Read, "late").await.0, 404);
@@ -119,7 +120,7 @@ async fn device_that_appears_after_a_miss_is_found() {
     test.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn search_backs_off_from_a_throttling_hub() {
     let test = GatewayTest::start().await;
     let Command::FailNext { mut fault } = fail("hub.twin.get", 429, None, 100) else { unreachable!() };
@@ -131,7 +132,7 @@ async fn search_backs_off_from_a_throttling_hub() {
     test.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn gateway_with_one_hub_keeps_all_permits() {
     let test = GatewayTest::with_settings(|settings| {
         settings.limits.calls = Some(16);

@@ -1,6 +1,7 @@
 //! Key renewal, as `az iot hub device-identity renew-key` requests it.
 
 use berth_emulator::Command;
+use berth_sim::{apply, simulated};
 use serde_json::{Value, json};
 
 use super::service_api::{call, create_at};
@@ -10,7 +11,7 @@ use crate::bed::{DPS, HUBS};
 
 const RENEW: &str = "POST /devices/keys/regenerate";
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn keys_change_at_each_devices_hub() {
     let test = GatewayTest::start().await;
     let [a, b, ..] = HUBS;
@@ -47,7 +48,7 @@ async fn keys_change_at_each_devices_hub() {
 }
 
 /// `az` reads 200, 207 and 400 as results.
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn failed_renewal_never_looks_like_success() {
     let test = GatewayTest::start().await;
     create_at(&test, HUBS[0], "d").await;

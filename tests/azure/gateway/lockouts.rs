@@ -5,6 +5,7 @@ use std::time::Duration;
 use berth_azure::IfMatch;
 use berth_client::v1::{MappingStatus, MemberPhase};
 use berth_emulator::Command;
+use berth_sim::{apply, simulated};
 use serde_json::{Value, json};
 
 use super::copies::set_status;
@@ -36,7 +37,7 @@ async fn after_handover(options: &str) -> GatewayTest {
     test
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn evacuation_holds_a_device_that_an_app_has_disabled() {
     let test = GatewayTest::start().await;
     test.add_connected("a-", A, 1).await;
@@ -51,7 +52,7 @@ async fn evacuation_holds_a_device_that_an_app_has_disabled() {
     test.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn bulk_disabling_reaches_the_directory() {
     let test = GatewayTest::start().await;
     test.add_connected("a-", A, 3).await;
@@ -67,7 +68,7 @@ async fn bulk_disabling_reaches_the_directory() {
     test.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn mapping_follows_both_changes_while_dps_hangs() {
     let test = GatewayTest::start().await;
     test.add_connected("a-", A, 1).await;
@@ -79,7 +80,7 @@ async fn mapping_follows_both_changes_while_dps_hangs() {
     test.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn disabling_that_is_stored_during_an_enabling_is_corrected() {
     let test = GatewayTest::start().await;
     test.add_connected("a-", A, 1).await;
@@ -97,7 +98,7 @@ async fn disabling_that_is_stored_during_an_enabling_is_corrected() {
     test.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn deletion_after_the_restoration_closes_the_old_identity_at_an_offline_hub() {
     let test = GatewayTest::start().await;
     let bed = &test.bed;
@@ -116,7 +117,7 @@ async fn deletion_after_the_restoration_closes_the_old_identity_at_an_offline_hu
     test.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn confirmed_member_is_disabled_and_deleted_while_its_source_is_down() {
     let test = after_handover("").await;
     test.bed.set_outage(A, true).await;
@@ -126,7 +127,7 @@ async fn confirmed_member_is_disabled_and_deleted_while_its_source_is_down() {
     test.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn disabling_reaches_the_source_if_dps_need_not_have_removed_the_identity() {
     let test = after_handover("--accept TWIN_NOT_CARRIED").await;
     create_at(&test, A, ID).await;
@@ -135,7 +136,7 @@ async fn disabling_reaches_the_source_if_dps_need_not_have_removed_the_identity(
     test.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn disabling_in_a_rollback_names_a_source_that_is_down() {
     let test = after_handover("").await;
     test.bed.berth("migrate rollback 1").await;

@@ -5,7 +5,7 @@ mod bursts;
 mod faults;
 mod moves;
 
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 use berth_amqp::{Address, Client, ClientError, Condition, Message, Refusal, SendError};
 use berth_azure::hub::Identity;
@@ -13,8 +13,10 @@ use berth_azure::{IfMatch, Secret, SharedKey};
 use berth_client::v1;
 use berth_emulator::{MessageEvent, MessageRecord, RunningEmulator};
 use berth_gateway::Gateway;
+use berth_host::net::TcpStream;
+use berth_sim::{apply, simulated};
 use futures_util::future::{BoxFuture, join_all};
-use tokio::net::TcpStream;
+use tokio::time::Instant;
 
 use super::{GatewayTest, HOST, device};
 use crate::KEY;
@@ -28,14 +30,13 @@ type SendResult = Result<(), SendError>;
 
 /// Signs a token that expires `lifetime_s` from now.
 fn token(policy: &str, key: &str, lifetime_s: i64) -> String {
-    let expiry =
-        SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs().saturating_add_signed(lifetime_s);
+    let expiry = berth_host::since_epoch().as_secs().saturating_add_signed(lifetime_s);
     let key = SharedKey::decode(&Secret::new(key.to_owned())).unwrap();
     key.sas_token(HOST, policy, expiry).expose().to_owned()
 }
 
 async fn connect_with(gateway: &Gateway, token: &str) -> Result<Client, ClientError> {
-    let stream = TcpStream::connect(gateway.addresses().amqp.unwrap()).await.unwrap();
+    let stream = TcpStream::connect(&[gateway.addresses().amqp.unwrap()]).await.unwrap();
     stream.set_nodelay(true).unwrap();
     Client::connect(stream, HOST, token).await
 }
@@ -80,7 +81,7 @@ pub(super) async fn wait_until(state: &str, mut is_reached: impl AsyncFnMut() ->
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn message_reaches_its_hub_unchanged() {
     const SPECIAL: &str = "b#%41+:1";
     let test = GatewayTest::start().await;
@@ -109,7 +110,7 @@ async fn message_reaches_its_hub_unchanged() {
     test.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn rejections_leave_the_link_usable() {
     let test = GatewayTest::start().await;
     test.bed.seed_and_assign("a-", HUBS[0], 2).await;
@@ -131,7 +132,7 @@ async fn rejections_leave_the_link_usable() {
     test.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn burst_above_link_credit_is_not_throttled() {
     let test = GatewayTest::with_settings(|settings| settings.limits.messages = Some(8)).await;
     test.bed.seed_and_assign("a-", HUBS[0], 100).await;
@@ -142,7 +143,7 @@ async fn burst_above_link_credit_is_not_throttled() {
     test.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn message_reaches_an_unknown_device_while_dps_hangs() {
     let test = GatewayTest::start().await;
     test.bed.seed("a-", HUBS[0], 1).await;

@@ -1,9 +1,10 @@
 //! The gateway creates no module that a move would delete.
 
+use berth_sim::{apply, simulated};
 use serde_json::{Value, json};
 
 use super::GatewayTest;
-use super::holds::{ID, impatient, reconcile, switched_onto_copy};
+use super::holds::{ID, impatient, switched_onto_copy};
 use super::messages::wait_until;
 use super::routing::place;
 use super::service_api::call;
@@ -35,23 +36,20 @@ async fn redirect(test: &GatewayTest, flags: &str) {
     wait_until("the member is redirected", async || test.bed.enrolled_hub(ID).await == B).await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn redirected_member_gets_no_module_until_it_arrives() {
     let test = GatewayTest::start().await;
     test.bed.seed_and_assign("a-", A, 1).await;
     redirect(&test, "").await;
     assert_refused(&test, A).await;
     test.bed.run(place(ID, B)).await;
-    wait_until("the mapping follows", async || {
-        reconcile(&test).await;
-        test.bed.mapping(ID).await.hub == B
-    })
-    .await;
+    let module = json!({ "deviceId": ID, "moduleId": "first" });
+    assert_eq!(call(&test.app, &format!("PUT /devices/{ID}/modules/first"), module).await.0, 200);
     assert_eq!(create(&test).await, (200, Value::Null));
     test.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn existing_module_of_a_redirected_member_is_still_a_conflict() {
     let test = GatewayTest::start().await;
     test.bed.seed_and_assign("a-", A, 1).await;
@@ -61,14 +59,14 @@ async fn existing_module_of_a_redirected_member_is_still_a_conflict() {
     test.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn copy_at_the_target_gets_no_module() {
     let test = switched_onto_copy(impatient).await;
     assert_refused(&test, B).await;
     test.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn accept_loss_creates_the_module() {
     let test = GatewayTest::with_settings(|settings| settings.accept_loss = Some(true)).await;
     test.bed.seed_and_assign("a-", A, 1).await;

@@ -2,8 +2,11 @@
 
 use std::time::Duration;
 
+use berth_emulator::Clock;
+use berth_sim::{apply, simulated};
 use futures_util::future::join_all;
 use serde_json::json;
+use tokio::time::Instant;
 
 use super::routing::{evacuate, place};
 use super::service_api::call;
@@ -48,12 +51,12 @@ async fn assert_last_write_stays(write: impl AsyncFn(&GatewayTest, &str, u32) ->
     acknowledged
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn held_writes_arrive_in_order() {
     assert_eq!(assert_last_write_stays(patch).await, 4 * DEVICES as usize);
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn held_bulk_items_and_single_writes_share_the_order() {
     let acknowledged = assert_last_write_stays(async |test, id, step| match step % 2 {
         0 => patch(test, id, step).await,
@@ -61,4 +64,52 @@ async fn held_bulk_items_and_single_writes_share_the_order() {
     });
     // An item waits only for five seconds.
     assert!(acknowledged.await >= 2 * DEVICES as usize);
+}
+
+#[apply(simulated!)]
+async fn bulk_item_that_waits_for_the_directory_is_not_overtaken() {
+    let GatewayTest { bed, gateway, app } = GatewayTest::start().await;
+    bed.seed_and_assign("a-", A, DEVICES).await;
+    let stopped = bed.node.shutdown().await;
+    let write = async |(id, gaps): (String, u32)| {
+        let item = |step| json!([{ "id": id, "importMode": "updateTwin", "tags": { "step": step } }]);
+        let later = async {
+            tokio::time::sleep(GAP).await;
+            match gaps % 2 {
+                0 => call(&app, "POST /devices", item(2)).await.0,
+                _ => call(&app, &format!("PATCH /twins/{id}"), json!({ "tags": { "step": 2 } })).await.0,
+            }
+        };
+        let ((first, ..), second) = tokio::join!(call(&app, "POST /devices", item(1)), later);
+        let tags = bed.hubs[A].twin(&device(&id)).await.unwrap().tags.unwrap_or_default();
+        assert_eq!((first, second, &tags["step"]), (200, 200, &json!(2)), "{id}");
+    };
+    let restart = async {
+        tokio::time::sleep(GAP * 2).await;
+        stopped.start().await
+    };
+    let (_, node) = tokio::join!(join_all(ids("a-", DEVICES).zip(1..).map(write)), restart);
+    gateway.shutdown().await;
+    node.shutdown().await;
+}
+
+#[apply(simulated!)]
+async fn writes_to_a_deleted_device_do_not_pile_up() {
+    let test = GatewayTest::start().await;
+    test.bed.seed_and_assign("a-", A, 2).await;
+    test.bed.clock.advance(Duration::from_mins(5));
+    test.bed.delete_identities(&Vec::from_iter(ids("a-", 2)), A).await;
+    let write = async |step: u32| {
+        tokio::time::sleep(GAP * step).await;
+        let started = Instant::now();
+        let item = json!([{ "id": "a-000001", "importMode": "updateTwin", "tags": {} }]);
+        let ((status, ..), (.., result)) = tokio::join!(
+            call(&test.app, "PATCH /twins/a-000000", json!({ "tags": {} })),
+            call(&test.app, "POST /devices", item)
+        );
+        (status, result["errors"][0]["errorCode"].clone(), started.elapsed() < Duration::from_secs(10))
+    };
+    let answers = join_all((0..200).map(write)).await;
+    assert!(answers.iter().all(|answer| *answer == (404, json!("DeviceNotFound"), true)), "{answers:?}");
+    test.stop().await;
 }

@@ -6,6 +6,7 @@ use berth_client::v1;
 use berth_emulator::Command;
 use berth_gateway::config::PlacementSettings;
 use berth_gateway::{Config, Gateway, Settings};
+use berth_sim::{apply, simulated};
 use futures_util::future::join_all;
 use http::header::IF_MATCH;
 use http::{HeaderMap, HeaderValue, Method};
@@ -60,7 +61,7 @@ async fn hub_of(test: &GatewayTest, id: &str) -> Option<&'static str> {
     found.pop()
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn new_devices_fill_the_eligible_hubs() {
     let test = start([2, 3]).await;
     assert_eq!((create(&test, "one", "enabled").await, hub_of(&test, "one").await), (200, Some(HUBS[1])));
@@ -80,7 +81,7 @@ async fn new_devices_fill_the_eligible_hubs() {
     test.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn concurrent_creates_get_one_hub() {
     let test = start([50, 50]).await;
     let settings = Settings { placement: placement(), ..settings(&test.bed) };
@@ -108,7 +109,7 @@ async fn create_under_empty_etag(test: &GatewayTest, id: &str) -> u16 {
     send(&test.app, Method::PUT, &["devices", id], headers, &body).await.0
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn create_under_empty_etag_places_the_device() {
     let test = start([2, 3]).await;
     assert_eq!(create_under_empty_etag(&test, "d").await, 200);
@@ -116,7 +117,7 @@ async fn create_under_empty_etag_places_the_device() {
     test.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn create_under_empty_etag_finds_a_duplicate() {
     let test = start([2, 3]).await;
     create_at(&test, HUBS[2], "unmapped").await;
@@ -124,7 +125,7 @@ async fn create_under_empty_etag_finds_a_duplicate() {
     test.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn refused_create_leaves_no_mapping() {
     let test = start([50, 50]).await;
     assert_eq!((create(&test, "d", "invalid").await, hub_of(&test, "d").await), (400, None));
@@ -158,7 +159,7 @@ async fn assign(test: &GatewayTest, id: &str, hub: &str) {
     test.bed.client.assign(v1::AssignRequest { assignment, ..Default::default() }).await.unwrap();
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn concurrent_bulk_creates_wait_for_their_searches() {
     let test = GatewayTest::with_settings(|settings| {
         settings.placement = placement();
@@ -178,7 +179,7 @@ async fn concurrent_bulk_creates_wait_for_their_searches() {
     test.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn hubs_without_limits_fill_evenly() {
     let test = GatewayTest::with_settings(|settings| settings.placement = placement()).await;
     for (id, hub) in [("a", 0), ("b", 1), ("c", 0), ("d", 1)] {
@@ -187,7 +188,7 @@ async fn hubs_without_limits_fill_evenly() {
     test.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn child_joins_its_parent_or_is_refused() {
     let test = start([5, 5]).await;
     let edge = json!({ "iotEdge": true });
@@ -218,7 +219,7 @@ async fn child_joins_its_parent_or_is_refused() {
     test.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn create_that_loses_its_mapping_leaves_no_duplicate() {
     let test = start([50, 50]).await;
     for (is_bulk, operation) in [(false, "hub.identity.put"), (true, "hub.identity.bulk")] {
@@ -245,7 +246,7 @@ async fn create_that_loses_its_mapping_leaves_no_duplicate() {
     test.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn retired_device_can_be_created_again() {
     for is_bulk in [false, true] {
         let test = GatewayTest::start().await;

@@ -3,6 +3,7 @@
 use berth_azure::Query;
 use berth_client::v1;
 use berth_emulator::Command;
+use berth_sim::{apply, simulated};
 use futures_util::TryStreamExt as _;
 use serde_json::{Value, json};
 
@@ -27,7 +28,7 @@ fn sorted(rows: impl IntoIterator<Item = Value>) -> Vec<String> {
     rows
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn each_device_appears_once_in_full_pages() {
     let test = GatewayTest::start().await;
     let [a, b, c, ..] = HUBS;
@@ -70,7 +71,7 @@ async fn each_device_appears_once_in_full_pages() {
     test.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn module_twins_come_from_the_mapped_hub() {
     let test = GatewayTest::start().await;
     test.bed.assign("d-", HUBS[1], 2).await;
@@ -90,7 +91,7 @@ async fn module_twins_come_from_the_mapped_hub() {
     test.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn failed_device_is_served_by_its_mapped_hub() {
     let test = GatewayTest::start().await;
     let (device_id, hub, status) = ("d".to_owned(), HUBS[1].to_owned(), v1::MappingStatus::Failed.into());
@@ -106,7 +107,7 @@ async fn failed_device_is_served_by_its_mapped_hub() {
     test.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn throttling_does_not_hide_a_device() {
     let test = GatewayTest::start().await;
     create_at(&test, HUBS[1], "d").await;
@@ -121,7 +122,7 @@ async fn throttling_does_not_hide_a_device() {
     test.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn token_always_leads_to_a_row() {
     let test = GatewayTest::start().await;
     let [a, b, c, ..] = HUBS;
@@ -142,7 +143,7 @@ async fn token_always_leads_to_a_row() {
     test.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn counts_are_added_across_hubs() {
     let test = GatewayTest::start().await;
     let [a, b, ..] = HUBS;

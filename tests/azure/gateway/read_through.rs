@@ -1,10 +1,10 @@
 //! The gateway uses an answer of read-through, and does not depend on one.
 
-use std::time::Instant;
-
 use berth_azure::IfMatch;
 use berth_azure::dps::ProvisioningStatus;
+use berth_sim::{apply, simulated};
 use serde_json::{Value, json};
+use tokio::time::Instant;
 
 use super::GatewayTest;
 use super::placement::placement;
@@ -31,19 +31,19 @@ async fn create_100_devices(test: GatewayTest) {
     test.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn bulk_create_succeeds_beyond_the_budget() {
     create_100_devices(start().await).await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn bulk_create_succeeds_while_dps_hangs() {
     let test = start().await;
     test.hang_dps().await;
     create_100_devices(test).await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn hubs_answer_for_unknown_devices_while_dps_fails() {
     let test = start().await;
     test.bed.seed("a-", HUBS[0], 1).await;
@@ -65,7 +65,7 @@ async fn enroll(test: &GatewayTest, status: ProvisioningStatus) {
     dps.delete_registration(&id, &IfMatch::Any).await.unwrap();
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn enrolled_device_is_not_created() {
     let test = start().await;
     enroll(&test, ProvisioningStatus::Enabled).await;
@@ -78,7 +78,7 @@ async fn enrolled_device_is_not_created() {
     test.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn identity_of_an_unknown_device_with_a_disabled_enrollment_is_reached() {
     let test = start().await;
     enroll(&test, ProvisioningStatus::Disabled).await;

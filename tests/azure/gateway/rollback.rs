@@ -5,6 +5,7 @@ use berth_azure::hub::{DeviceStatus, Identity};
 use berth_client::v1::RollBackMigrationRequest;
 use berth_emulator::Command;
 use berth_gateway::Settings;
+use berth_sim::{apply, simulated};
 use berth_tests::process::eventually;
 use http::HeaderMap;
 use serde_json::{Value, json};
@@ -40,7 +41,7 @@ async fn write(test: &GatewayTest) -> (u16, HeaderMap, Value) {
     call(&test.app, &format!("PATCH /twins/{ID}"), json!({ "tags": { "ring": 1 } })).await
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn writes_are_held_until_the_device_returns() {
     let test = start_rollback(impatient).await;
     assert_held(&test, TARGET).await;
@@ -50,7 +51,7 @@ async fn writes_are_held_until_the_device_returns() {
     test.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn device_can_be_disabled_before_it_returns() {
     let test = start_rollback(|_| ()).await;
     let identity = test.app.identity(&device(ID)).await.unwrap();
@@ -59,7 +60,7 @@ async fn device_can_be_disabled_before_it_returns() {
     test.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn writes_to_a_sleeper_are_held() {
     let test = start_rollback(impatient).await;
     test.bed.run(Command::Disconnect { hub: TARGET.to_owned(), device: ID.to_owned() }).await;
@@ -67,7 +68,7 @@ async fn writes_to_a_sleeper_are_held() {
     test.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn write_to_a_device_that_is_connected_at_the_source_needs_no_target() {
     let test = start_rollback(|_| ()).await;
     test.bed.run(Command::Outage { service: TARGET.to_owned(), out: true }).await;
@@ -77,7 +78,7 @@ async fn write_to_a_device_that_is_connected_at_the_source_needs_no_target() {
     test.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn twin_write_waits_if_the_source_has_no_twin() {
     let test = start_rollback(|_| ()).await;
     test.bed.hubs[SOURCE].delete_identity(&device(ID), &IfMatch::Any).await.unwrap();

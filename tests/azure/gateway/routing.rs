@@ -10,6 +10,7 @@ use berth_client::v1::{
 };
 use berth_emulator::{Behaviour, Command};
 use berth_gateway::config::LimitSettings;
+use berth_sim::{apply, simulated};
 use berth_tests::process::eventually;
 use http::{HeaderMap, Method};
 
@@ -25,7 +26,7 @@ pub(super) fn place(device: &str, hub: &str) -> Command {
     Command::Place { dps: DPS.to_owned(), registration_id: device.to_owned(), hub: hub.to_owned() }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn reenabled_device_is_reachable_immediately() {
     let test = GatewayTest::start().await;
     test.add_connected("a-", HUBS[0], 1).await;
@@ -46,7 +47,7 @@ async fn reenabled_device_is_reachable_immediately() {
 }
 
 /// A disabled device does not register, so its identity stays on the source after a cut-over.
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn disabled_device_is_enabled_on_source_after_cut_over() {
     let test = GatewayTest::start().await;
     test.add_connected("a-", HUBS[0], 1).await;
@@ -66,7 +67,7 @@ async fn disabled_device_is_enabled_on_source_after_cut_over() {
     test.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn create_of_unassigned_device_suggests_assign() {
     let test = GatewayTest::start().await;
     let new = Identity::new(device("new"));
@@ -102,7 +103,7 @@ pub(super) async fn evacuate(test: &GatewayTest, id: &str) {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn create_during_cut_over_makes_no_duplicate() {
     let test = GatewayTest::start().await;
     test.bed.seed_and_assign("a-", HUBS[0], 1).await;
@@ -127,7 +128,7 @@ async fn create_during_cut_over_makes_no_duplicate() {
     test.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn staged_member_is_recreated_on_source() {
     let test = GatewayTest::start().await;
     test.bed.seed_and_assign("a-", HUBS[0], 1).await;
@@ -153,7 +154,7 @@ async fn staged_member_is_recreated_on_source() {
     test.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn create_after_immediate_rollback_makes_no_duplicate() {
     let test = GatewayTest::start().await;
     test.bed.seed_and_assign("a-", HUBS[0], 1).await;
@@ -200,7 +201,7 @@ async fn create_after_immediate_rollback_makes_no_duplicate() {
     test.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn not_found_from_cached_hub_returns_503() {
     let test = GatewayTest::start().await;
     test.bed.seed_and_assign("a-", HUBS[0], 1).await;
@@ -217,7 +218,7 @@ async fn not_found_from_cached_hub_returns_503() {
     drop(dir);
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn slow_method_does_not_block_other_calls() {
     let limits = LimitSettings { connections_per_hub: Some(1), ..LimitSettings::default() };
     let test = GatewayTest::with_settings(|settings| settings.limits = limits).await;
@@ -235,7 +236,7 @@ async fn slow_method_does_not_block_other_calls() {
 }
 
 /// After a cut-over, the twin stays on the source until the device registers again.
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn twin_left_on_source_is_read_only() {
     let test = GatewayTest::start().await;
     test.bed.seed_and_assign("a-", HUBS[0], 1).await;
@@ -250,7 +251,7 @@ async fn twin_left_on_source_is_read_only() {
     test.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn slow_hub_cannot_take_all_method_slots() {
     const LIMIT: usize = 4;
     let limits = LimitSettings { methods: Some(LIMIT), ..LimitSettings::default() };
@@ -271,7 +272,7 @@ async fn slow_hub_cannot_take_all_method_slots() {
     assert_eq!(callers.len(), LIMIT - 1);
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn rejected_hub_credential_returns_500() {
     let test = GatewayTest::with_settings(|settings| {
         let credentials = settings.azure.hub_credentials.as_mut().unwrap();
@@ -288,7 +289,7 @@ async fn rejected_hub_credential_returns_500() {
     test.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn calls_that_wait_for_devices_leave_room_for_others() {
     let limits = LimitSettings { calls: Some(2), ..LimitSettings::default() };
     let test = GatewayTest::with_settings(|settings| settings.limits = limits).await;

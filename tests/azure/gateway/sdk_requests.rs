@@ -3,10 +3,11 @@
 use std::sync::{Arc, Mutex};
 
 use berth_azure::hub::Service;
+use berth_host::net::{TcpListener, TcpStream};
+use berth_sim::{apply, simulated};
 use http::{HeaderMap, HeaderName};
 use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
-use tokio::net::{TcpListener, TcpStream};
 
 use super::service_api::call;
 use super::{GatewayTest, app, device, send};
@@ -29,7 +30,7 @@ async fn send_with(app: &Service, request: &str, headers: &[(&str, &str)], body:
 
 /// Starts a gateway whose hubs are all one recording server.
 async fn start_recording() -> (GatewayTest, Requests) {
-    let (listener, requests) = (TcpListener::bind("127.0.0.1:0").await.unwrap(), Requests::default());
+    let (listener, requests) = (TcpListener::bind(([127, 0, 0, 1], 0).into()).unwrap(), Requests::default());
     let (address, recorded) = (listener.local_addr().unwrap().to_string(), Arc::clone(&requests));
     tokio::spawn(async move {
         while let Ok((stream, _)) = listener.accept().await {
@@ -68,7 +69,7 @@ async fn record(mut stream: BufReader<TcpStream>, requests: Requests) -> Option<
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn java_patches_a_twin_with_a_method_override() {
     let test = GatewayTest::start().await;
     test.bed.seed_and_assign("a-", HUBS[0], 1).await;
@@ -96,7 +97,7 @@ async fn java_patches_a_twin_with_a_method_override() {
     test.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn hubs_receive_only_the_listed_headers() {
     let (test, requests) = start_recording().await;
     let listed =
@@ -128,7 +129,7 @@ async fn hubs_receive_only_the_listed_headers() {
     test.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn dotnet_can_read_a_partly_failed_bulk_change() {
     let (test, _) = start_recording().await;
     let items = json!([{ "id": "a-000000", "importMode": "delete" }]);
@@ -143,7 +144,7 @@ async fn dotnet_can_read_a_partly_failed_bulk_change() {
     test.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn methods_take_string_timeouts_and_return_numeric_codes() {
     let test = GatewayTest::start().await;
     test.add_connected("a-", HUBS[0], 1).await;
@@ -163,7 +164,7 @@ async fn methods_take_string_timeouts_and_return_numeric_codes() {
 }
 
 /// Clients raise an error for 400, except in a bulk change or a key renewal.
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn every_operation_reports_a_refusal_as_a_failure() {
     let test = GatewayTest::start().await;
     let manual = include_str!("../../../docs/reference/gateway.md");

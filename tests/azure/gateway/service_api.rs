@@ -2,6 +2,7 @@
 
 use berth_azure::hub::Service;
 use berth_emulator::Command;
+use berth_sim::{apply, simulated};
 use http::HeaderMap;
 use serde_json::{Value, json};
 
@@ -35,7 +36,7 @@ pub(super) async fn bulk(test: &GatewayTest, mode: &str, ids: &[&str]) -> Vec<St
     errors
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn digital_twins_and_deployments_reach_the_device() {
     let test = GatewayTest::start().await;
     let (app, hub) = (&test.app, &test.bed.hubs[HUBS[1]]);
@@ -61,7 +62,7 @@ async fn digital_twins_and_deployments_reach_the_device() {
     test.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn bulk_changes_are_split_and_fail_per_device() {
     let test = GatewayTest::start().await;
     let [a, b, ..] = HUBS;
@@ -93,7 +94,7 @@ async fn bulk_changes_are_split_and_fail_per_device() {
     test.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn device_on_any_hub_is_never_reported_missing() {
     let test = GatewayTest::start().await;
     let [a, b, c, ..] = HUBS;
@@ -114,7 +115,7 @@ async fn device_on_any_hub_is_never_reported_missing() {
     test.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn write_to_a_misplaced_device_is_temporary_while_dps_is_down() {
     let test = GatewayTest::start().await;
     test.bed.assign_in("", "misplaced-", HUBS[0], 1).await;

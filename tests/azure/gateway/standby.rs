@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use berth_azure::Query;
 use berth_client::v1;
+use berth_sim::{apply, simulated};
 use futures_util::TryStreamExt as _;
 
 use super::GatewayTest;
@@ -30,7 +31,7 @@ async fn drift(test: &GatewayTest) -> usize {
     test.bed.client.list_drift(v1::ListDriftRequest::default()).await.unwrap().drifts.len()
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn standby_costs_no_calls_and_causes_no_drift() {
     let test = GatewayTest::start().await;
     test.bed.seed_and_assign("d-", HUBS[0], DEVICES).await;

@@ -5,6 +5,7 @@ use std::time::Duration;
 use berth_azure::hub::DeviceStatus;
 use berth_emulator::{Clock, Command};
 use berth_proto::v1;
+use berth_sim::{apply, simulated};
 use serde_json::json;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
@@ -25,7 +26,7 @@ impl AzureBed {
              connection: close\r\ncontent-length: {}\r\n\r\n{body}",
             body.len()
         );
-        let mut stream = tokio::net::TcpStream::connect(self.node.addresses().http).await.unwrap();
+        let mut stream = berth_host::net::TcpStream::connect(&[self.node.addresses().http]).await.unwrap();
         stream.write_all(request.as_bytes()).await.unwrap();
         let mut response = String::new();
         stream.read_to_string(&mut response).await.unwrap();
@@ -49,7 +50,7 @@ impl AzureBed {
     }
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn first_registration_costs_one_dps_read() {
     let bed = AzureBed::realistic().await;
     let hold = bed.clock.hold();
@@ -61,7 +62,7 @@ async fn first_registration_costs_one_dps_read() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn checks_wait_behind_a_backlog_of_registrations() {
     let bed = AzureBed::with_unknown_group(1).await;
     let hold = bed.clock.hold();
@@ -80,7 +81,7 @@ async fn checks_wait_behind_a_backlog_of_registrations() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn early_lookup_spares_the_registry() {
     let bed = AzureBed::realistic().await;
     bed.onboard(1).await;
@@ -89,7 +90,7 @@ async fn early_lookup_spares_the_registry() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn report_after_a_confirmation_reads_the_registry() {
     let bed = AzureBed::realistic().await;
     let devices = bed.onboard(1).await;
@@ -100,7 +101,7 @@ async fn report_after_a_confirmation_reads_the_registry() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn device_with_a_current_hub_stays_revoked() {
     let bed = AzureBed::realistic().await;
     bed.seed("unit-", A, 2).await;
@@ -117,7 +118,7 @@ async fn device_with_a_current_hub_stays_revoked() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn new_leader_confirms_placements_by_their_identities() {
     let bed = AzureBed::realistic().await;
     bed.run(Command::Outage { service: DPS.to_owned(), out: true }).await;
@@ -131,7 +132,7 @@ async fn new_leader_confirms_placements_by_their_identities() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn unfinished_registration_is_checked_for_an_hour_and_is_no_drift() {
     let bed = AzureBed::realistic().await;
     bed.call_hook("unit-000000", None).await;

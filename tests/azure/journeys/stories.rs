@@ -2,6 +2,7 @@
 
 use berth_azure::{DeviceKey, SharedKey, dps};
 use berth_emulator::Command;
+use berth_sim::{apply, simulated};
 use serde_json::json;
 
 use crate::bed::helpers::{A, B};
@@ -112,12 +113,12 @@ async fn promote_three_devices(has_group: bool) -> u64 {
     story.end().await
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn promoted_individuals_stay() {
     assert_eq!(promote_three_devices(false).await, 0);
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn promotion_in_a_group_warns_of_the_other_devices() {
     assert_eq!(promote_three_devices(true).await, 7);
 }
@@ -149,12 +150,12 @@ async fn lose_hub_and_come_home(story: Story) {
     assert_eq!(story.end().await, 0);
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn individuals_stay_at_home_after_an_outage() {
     lose_hub_and_come_home(Story::start(false).await).await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn group_regains_its_spread_after_an_outage() {
     let story = Story::start(true).await;
     story.bed.patch_group(json!({ "iotHubs": [A, B], "allocationPolicy": "hashed" })).await;
@@ -184,12 +185,12 @@ async fn balance(has_group: bool) -> u64 {
     story.end().await
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn balanced_individuals_stay() {
     assert_eq!(balance(false).await, 0);
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn balance_of_a_group_never_claims_its_goal() {
     assert_eq!(balance(true).await, 5);
 }

@@ -1,18 +1,18 @@
 //! Apps that write twins and send messages through each way in. They give up when they are told to wait.
 
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 use berth_amqp::{Address, Message};
 use berth_azure::hub;
 use berth_azure::{Secret, SharedKey};
 use berth_client::{Call, HubFailureKind, Resolved, Resolver, ResolverOptions};
 use berth_gateway::{Config, Gateway};
+use berth_host::net::TcpStream;
 use berth_proto::v1::follow_response::Next;
 use berth_proto::v1::follow_service_client::FollowServiceClient;
 use berth_proto::v1::{FollowRequest, HubObservation, OperationKind};
 use http::{HeaderMap, Method};
 use serde_json::json;
-use tokio::net::TcpStream;
 use tokio::sync::OnceCell;
 use tonic::transport::Channel;
 
@@ -166,9 +166,9 @@ impl Apps {
         running.ready().await;
         let http = gateway::app(bed, &running, "owner", KEY);
         let host = http.host().name();
-        let expiry = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs() + 3_600;
+        let expiry = berth_host::since_epoch().as_secs() + 3_600;
         let token = SharedKey::decode(&Secret::new(KEY.to_owned())).unwrap().sas_token(host, "owner", expiry);
-        let stream = TcpStream::connect(running.addresses().amqp.unwrap()).await.unwrap();
+        let stream = TcpStream::connect(&[running.addresses().amqp.unwrap()]).await.unwrap();
         stream.set_nodelay(true).unwrap();
         let amqp = berth_amqp::Client::connect(stream, host, token.expose()).await.unwrap();
         (running, http, amqp)

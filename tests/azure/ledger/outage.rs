@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use berth_client::v1::MigrationPhase;
 use berth_emulator::{Clock as _, Command};
+use berth_sim::{apply, simulated};
 use berth_tests::emulator::Devices;
 use futures_util::future::join_all;
 use serde_json::json;
@@ -142,7 +143,7 @@ fn assert_nothing_is_lost(tally: &Tally) {
     assert!(tally.held > 0 && tally.acknowledged.len() == 2 * WAYS.len(), "{tally}");
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 #[ignore = "takes over a minute; `.ci/run soak` runs it"]
 async fn rollout_loses_nothing_and_does_not_slow_the_evacuation() {
     let ((alone, _), (redirected, tally)) =
@@ -151,13 +152,13 @@ async fn rollout_loses_nothing_and_does_not_slow_the_evacuation() {
     assert!(redirected * 10 >= alone * 9, "{redirected} devices were redirected, and {alone} without writes");
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 #[ignore = "takes over a minute; `.ci/run soak` runs it"]
 async fn rollout_loses_nothing_at_late_hubs() {
     assert_nothing_is_lost(&Outage::run(Some(false), true).await.1);
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 #[ignore = "takes over a minute; `.ci/run soak` runs it"]
 async fn rollout_that_accepts_loss_loses_writes() {
     let (_, tally) = Outage::run(Some(true), false).await;

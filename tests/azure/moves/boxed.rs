@@ -1,6 +1,7 @@
 //! A move that empties and closes a hub finds the devices that are enrolled there, and still in their boxes.
 
 use berth_azure::{IfMatch, dps};
+use berth_sim::{apply, simulated};
 
 use crate::bed::helpers::{A, B, printed_commands};
 use crate::bed::{AzureBed, ids};
@@ -29,7 +30,7 @@ pub async fn assert_redirected(bed: AzureBed) {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn handover_prints_a_handover() {
     let (bed, advice) =
         empty_hub(&format!("migrate create --from {A} --to {B} --cordon-source --automatic")).await;
@@ -42,14 +43,14 @@ async fn handover_prints_a_handover() {
     assert_redirected(bed).await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn balance_prints_a_move_of_its_mode() {
     let (bed, advice) = empty_hub(&format!("balance --empty {A} --create --cut-over --automatic")).await;
     assert_eq!(advice, format!("migrate run --from {A} --to {B} --cut-over --automatic"));
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn straggler_is_no_further_device() {
     let (bed, _) =
         empty_hub(&format!("migrate create --from {A} --to {B} --cordon-source --automatic")).await;

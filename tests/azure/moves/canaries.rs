@@ -2,6 +2,7 @@
 
 use berth_emulator::Command;
 use berth_proto::v1::MigrationPhase;
+use berth_sim::{apply, simulated};
 
 use crate::bed::helpers::{A, B};
 use crate::bed::{AzureBed, fail, ids};
@@ -31,7 +32,7 @@ async fn is_released(bed: &AzureBed) -> bool {
     bed.first_migration().await.waves[1].released
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn silent_canary_holds_the_next_wave_under_any_leader() {
     let (bed, canary) = with_silent_canary("").await;
     let bed = bed.crash().await;
@@ -47,7 +48,7 @@ async fn silent_canary_holds_the_next_wave_under_any_leader() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn printed_commands_override_both_holds() {
     let (bed, _) = with_silent_canary("").await;
     assert!(bed.berth("migrate status 1").await.contains("`berth migrate release 1"));
@@ -60,7 +61,7 @@ async fn printed_commands_override_both_holds() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn silent_canary_is_late() {
     let (bed, _) = with_silent_canary("--abort-late 10% --late-after 3m").await;
     bed.reach(MigrationPhase::Paused).await;
@@ -68,7 +69,7 @@ async fn silent_canary_is_late() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn unreadable_target_holds_nothing() {
     let (bed, _) = with_silent_canary("").await;
     bed.run(fail("hub.twin.get", 401, None, 1_000)).await;
@@ -76,7 +77,7 @@ async fn unreadable_target_holds_nothing() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn outage_of_the_target_does_not_end_the_hold() {
     let (bed, _) = with_silent_canary("").await;
     for out in [true, false] {
@@ -87,7 +88,7 @@ async fn outage_of_the_target_does_not_end_the_hold() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn sleepers_leave_the_trial_of_a_disconnect_to_a_canary() {
     let connected = "unit-000008";
     let bed = AzureBed::with_individuals(9).await;
@@ -105,7 +106,7 @@ async fn sleepers_leave_the_trial_of_a_disconnect_to_a_canary() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn share_that_no_device_falls_into_still_holds_back_the_next_wave() {
     let bed = AzureBed::with_individuals(20).await;
     let flags = format!("--from {A} --to {B} --wave 0.01% --wave 0.01% --automatic");

@@ -1,6 +1,7 @@
 //! The calls that the check of each member adds to a healthy handover.
 
 use berth_emulator::Clock;
+use berth_sim::{apply, simulated};
 
 use crate::bed::AzureBed;
 use crate::bed::helpers::{A, B};
@@ -27,7 +28,7 @@ async fn count_calls(flags: &str) -> ([u64; 4], f64) {
     (counts, minutes)
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn healthy_handover_reads_one_more_twin_at_each_hub() {
     let all = berth_core::risk::RiskKinds::ALL;
     let ([dps, twins, queries, identities], unchecked_minutes) =

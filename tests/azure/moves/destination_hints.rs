@@ -6,6 +6,7 @@ use berth_azure::IfMatch;
 use berth_azure::hub::Identity;
 use berth_client::v1::{self, HubObservation, ReportFinding};
 use berth_emulator::{Clock as _, Command};
+use berth_sim::{apply, simulated};
 
 use crate::bed::migration::MigrationTest;
 use crate::bed::{DPS, HUBS, device};
@@ -45,7 +46,7 @@ impl MigrationTest {
     }
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn dps_is_read_once_when_the_twin_appears() {
     let test = MigrationTest::with_absent_member().await;
     let _hold = test.bed.clock.hold();
@@ -56,7 +57,7 @@ async fn dps_is_read_once_when_the_twin_appears() {
     assert_eq!(test.report_after(1).await, (ReportFinding::Changed, [1.0, 1.0]));
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn wait_ends_after_two_seconds_and_does_not_start_again() {
     let test = MigrationTest::with_absent_member().await;
     let _hold = test.bed.clock.hold();
@@ -69,7 +70,7 @@ async fn wait_ends_after_two_seconds_and_does_not_start_again() {
     }
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn spent_budget_is_awaited_like_the_twin() {
     let test = MigrationTest::with_absent_member().await;
     let _hold = test.bed.clock.hold();
@@ -79,7 +80,7 @@ async fn spent_budget_is_awaited_like_the_twin() {
     assert_eq!(test.report_after(1).await, (ReportFinding::Changed, [1.0, 0.0]));
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn spent_budget_is_reported_after_the_wait() {
     let test = MigrationTest::with_absent_member().await;
     let _hold = test.bed.clock.hold();
@@ -89,7 +90,7 @@ async fn spent_budget_is_reported_after_the_wait() {
     assert_eq!(test.report_after(0).await.0, ReportFinding::NotVerified);
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn lagging_dps_is_read_again_two_seconds_after_the_first_report() {
     let test = MigrationTest::with_absent_member().await;
     let _hold = test.bed.clock.hold();
@@ -103,7 +104,7 @@ async fn lagging_dps_is_read_again_two_seconds_after_the_first_report() {
     assert_eq!(test.bed.mapping(ID).await.hub, HUBS[1]);
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn copy_at_the_destination_moves_nothing() {
     let test = MigrationTest::with_absent_member().await;
     let _hold = test.bed.clock.hold();
@@ -113,7 +114,7 @@ async fn copy_at_the_destination_moves_nothing() {
     assert_eq!(test.bed.mapping(ID).await.hub, HUBS[0]);
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn report_of_a_disabled_member_reads_dps_at_once() {
     let test = MigrationTest::with_absent_member().await;
     let _hold = test.bed.clock.hold();
@@ -121,7 +122,7 @@ async fn report_of_a_disabled_member_reads_dps_at_once() {
     assert!(dps_reads > 0.0);
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn slow_dps_is_read_at_once() {
     let mut test = MigrationTest::with_absent_member().await;
     test.bed.run(Command::Latency { operation: "dps".to_owned(), ms: 1_500 }).await;

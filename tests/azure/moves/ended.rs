@@ -2,6 +2,7 @@
 
 use berth_emulator::{Clock as _, Command};
 use berth_proto::v1;
+use berth_sim::{apply, simulated};
 use berth_tests::process::eventually;
 
 use crate::bed::helpers::{A, B, units};
@@ -61,7 +62,7 @@ async fn times_after_a_restart(ended: u32) -> [f64; 2] {
     [followed, swept]
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn old_moves_delay_neither_an_open_move_nor_a_sweep() {
     let (new, old) = (times_after_a_restart(0).await, times_after_a_restart(ENDED).await);
     println!("minutes to follow and to sweep: {new:.2?} without ended moves, {old:.2?} with them");
@@ -69,7 +70,7 @@ async fn old_moves_delay_neither_an_open_move_nor_a_sweep() {
     assert!(old[0] <= 2.0 && old[1] <= 1.5 * new[1], "{new:?} {old:?}");
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn new_leader_looks_for_old_stragglers_in_shared_calls() {
     let bed = old_fleet(ENDED).await.restart().await;
     let before = ["hub.query", "dps."].map(|calls| bed.count_calls(calls));
@@ -86,7 +87,7 @@ async fn new_leader_looks_for_old_stragglers_in_shared_calls() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn forget_names_only_the_stragglers_that_are_still_awaited() {
     let bed = AzureBed::with_individuals(13).await;
     bed.berth(&format!("migrate create --from {A} --to {B} --automatic")).await;
@@ -104,7 +105,7 @@ async fn forget_names_only_the_stragglers_that_are_still_awaited() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn status_counts_the_older_moves_with_unreachable_stragglers() {
     let bed = AzureBed::realistic().await;
     end_moves(&bed, 8, "--cut-over").await;
@@ -116,7 +117,7 @@ async fn status_counts_the_older_moves_with_unreachable_stragglers() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn console_pages_from_the_newest_migration() {
     let bed = AzureBed::realistic().await;
     end_moves(&bed, 3, "").await;
@@ -142,7 +143,7 @@ async fn sixty_stragglers(flags: &str) -> AzureBed {
     bed.restart().await
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn new_leader_confirms_a_switched_straggler_before_its_turn() {
     let bed = sixty_stragglers("--cut-over").await;
     bed.place_all(&Vec::from_iter(units(60).into_iter().step_by(6)), B).await;
@@ -152,7 +153,7 @@ async fn new_leader_confirms_a_switched_straggler_before_its_turn() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn sweep_lists_waiting_stragglers_without_reads_and_repairs_arrived_ones() {
     for (flags, class) in [("", v1::DriftClass::Enrollment), ("--cut-over", v1::DriftClass::Pending)] {
         let bed = sixty_stragglers(flags).await;
@@ -165,7 +166,7 @@ async fn sweep_lists_waiting_stragglers_without_reads_and_repairs_arrived_ones()
     }
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn enrollment_that_dps_shows_late_is_listed() {
     let bed = AzureBed::realistic().await;
     // The move ends up to one step of the clock after its write, so that step is added to the lag that Berth allows for.
@@ -179,7 +180,7 @@ async fn enrollment_that_dps_shows_late_is_listed() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn straggler_that_registers_elsewhere_soon_after_its_switch_is_followed() {
     let bed = AzureBed::realistic().await;
     let linked_hubs =

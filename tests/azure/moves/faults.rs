@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use berth_client::v1;
 use berth_emulator::Command;
+use berth_sim::{apply, simulated};
 
 use crate::bed::migration::{DEVICES, MigrationTest};
 use crate::bed::{AzureBed, HUBS, emulator, fail};
@@ -28,7 +29,7 @@ impl MigrationTest {
 }
 
 /// Lookups already return the target for the first wave, so DPS must assign those devices there too.
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn paused_cut_over_still_updates_enrollments() {
     const CANARY: u64 = 20;
     let mut test = MigrationTest::start().await;
@@ -55,7 +56,7 @@ async fn paused_cut_over_still_updates_enrollments() {
 }
 
 /// An enrollment includes the registration state. Members settle although every registration query fails.
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn new_leader_settles_members_from_enrollments_alone() {
     let mut test = MigrationTest::start().await;
     test.bed.run(fail("dps.registration.get", 500, None, ALWAYS)).await;
@@ -67,7 +68,7 @@ async fn new_leader_settles_members_from_enrollments_alone() {
     test.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn rejected_credential_appears_in_history() {
     let mut test = MigrationTest::start().await;
     test.bed.run(fail("dps.enrollment.bulk", 403, None, ALWAYS)).await;
@@ -85,7 +86,7 @@ async fn rejected_credential_appears_in_history() {
 }
 
 /// Without a nudge, a device arrives when it restarts, possibly long after it was instructed.
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn late_arrival_is_detected_while_others_are_instructed() {
     const MANY: u32 = 300;
     let mut test = MigrationTest::new(AzureBed::real_time(emulator().quota_factor(2), 2).await);

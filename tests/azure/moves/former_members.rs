@@ -4,6 +4,7 @@ use berth_azure::IfMatch;
 use berth_azure::dps::ProvisioningStatus;
 use berth_azure::id::RegistrationId;
 use berth_client::v1;
+use berth_sim::{apply, simulated};
 use berth_tests::process::eventually;
 
 use crate::bed::migration::{DEVICES, MigrationTest};
@@ -27,7 +28,7 @@ impl MigrationTest {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn rollback_includes_members_whose_labels_or_status_changed() {
     for mode in [v1::MigrationMode::Handover, v1::MigrationMode::CutOver] {
         let mut test = MigrationTest::start().await;
@@ -56,7 +57,7 @@ async fn rollback_includes_members_whose_labels_or_status_changed() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn every_leader_lists_members_that_left_with_their_enrollment_at_the_target() {
     let mut test = MigrationTest::start().await;
     let devices: Vec<String> = ids("unit-", DEVICES).collect();
@@ -90,7 +91,7 @@ async fn every_leader_lists_members_that_left_with_their_enrollment_at_the_targe
     test.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn plan_and_members_name_a_disabled_enrollment() {
     let mut test = MigrationTest::start().await;
     for id in ids("unit-", 20) {

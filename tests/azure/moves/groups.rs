@@ -9,6 +9,7 @@ use berth_azure::dps::InitialTwin;
 use berth_azure::id::EnrollmentGroupId;
 use berth_client::v1;
 use berth_emulator::Command;
+use berth_sim::{apply, simulated};
 use berth_tests::emulator::Devices;
 use berth_tests::process::eventually;
 use serde_json::json;
@@ -61,7 +62,7 @@ pub fn command(group: &str, hub: &str) -> String {
     format!("az iot dps enrollment-group update --dps-name {DPS} --enrollment-id {group} --iot-hubs {hub} ")
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn plan_points_only_the_group_of_its_members() {
     let test = MigrationTest::with_groups(&["meters", "pumps", "valves"]).await;
     let plan = test.bed.berth(&format!("migrate plan pumps-000011 --to {B}")).await;
@@ -70,7 +71,7 @@ async fn plan_points_only_the_group_of_its_members() {
     test.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn plan_of_a_pointed_group_has_no_risk() {
     let test = MigrationTest::with_groups(&["meters", "pumps"]).await;
     let line = format!("migrate plan pumps-000011 --to {B} --nudge reprovision --json");
@@ -81,7 +82,7 @@ async fn plan_of_a_pointed_group_has_no_risk() {
     test.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn plan_protects_an_initial_twin() {
     let test = MigrationTest::with_groups(&["meters"]).await;
     let twin = InitialTwin { tags: Some(json!({ "site": "north" })), ..InitialTwin::default() };
@@ -91,7 +92,7 @@ async fn plan_protects_an_initial_twin() {
     test.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn members_are_nudged_only_after_their_group_is_pointed() {
     let mut test = MigrationTest::with_groups(&["meters"]).await;
     test.bed.berth(&format!("migrate create --from {A} --to {B} --automatic --nudge reprovision")).await;
@@ -103,7 +104,7 @@ async fn members_are_nudged_only_after_their_group_is_pointed() {
     test.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn queued_members_drop_the_command_once_it_has_run() {
     let mut test = MigrationTest::with_groups(&["meters"]).await;
     test.bed.berth(&format!("migrate create --from {A} --to {B} --automatic --rate 4")).await;
@@ -118,7 +119,7 @@ async fn queued_members_drop_the_command_once_it_has_run() {
     test.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn disconnect_moves_a_pointed_group_and_spares_another() {
     let mut test = MigrationTest::with_firmware(&["meters", "pumps"], Devices::ignoring_nudges).await;
     test.point("pumps", B).await;
@@ -132,7 +133,7 @@ async fn disconnect_moves_a_pointed_group_and_spares_another() {
 }
 
 /// The devices have not moved, but their next registration would take them to the target.
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn rollback_ends_only_after_the_group_is_pointed_back() {
     let mut test = MigrationTest::with_groups(&["meters"]).await;
     test.point("meters", B).await;

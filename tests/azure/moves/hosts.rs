@@ -6,6 +6,7 @@ use berth_azure::id::{HostName, IdScope, RegistrationId};
 use berth_azure::{DeviceKey, Endpoints, IfMatch, Secret, SharedKey, System, Transport, dps};
 use berth_client::v1;
 use berth_emulator::{Clock as _, Command, Config, LinkedHub};
+use berth_sim::{apply, simulated};
 use berth_tests::emulator::Devices;
 use berth_tests::process::eventually;
 use serde_json::{Value, json};
@@ -51,7 +52,7 @@ async fn replace(bed: &AzureBed, id: &str, mut fields: Value) -> Value {
     fields
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn handover_and_rollback_use_linked_names_and_keep_endpoint() {
     for (links, start, target) in [
         (&[A, B_DEVICE][..], A, B_DEVICE),
@@ -80,7 +81,7 @@ async fn handover_and_rollback_use_linked_names_and_keep_endpoint() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn report_and_sweep_accept_device_names() {
     let MigrationTest { bed, .. } = linked(&[A_DEVICE, B_DEVICE], A_DEVICE).await;
     let key = format!("HostName={A_DEVICE};SharedAccessKeyName=iothubowner;SharedAccessKey={KEY}");
@@ -101,7 +102,7 @@ async fn report_and_sweep_accept_device_names() {
     bed.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn hook_keeps_a_device_on_its_hub_and_endpoint() {
     let bed = AzureBed::start(emulator().edit(|config| link(config, &[A, B, B_DEVICE]))).await;
     let address = HostName::new(&bed.azure.http_address().unwrap().to_string()).unwrap();
@@ -135,7 +136,7 @@ async fn hook_keeps_a_device_on_its_hub_and_endpoint() {
     bed.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn bulk_and_single_writes_change_only_the_hub() {
     for operation in ["dps.enrollment.bulk", "dps.enrollment.put"] {
         let mut test = linked(&[A, B_DEVICE], A).await;
@@ -173,7 +174,7 @@ async fn bulk_and_single_writes_change_only_the_hub() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn old_devices_move_on_a_dps_that_refuses_the_new_api_version() {
     let fleet = Devices::new("sim-", 10).edit(|fleet| fleet.api_version = Some("2018-04-01".to_owned()));
     let emulator = emulator().devices(fleet).edit(|config| {

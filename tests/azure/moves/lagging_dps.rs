@@ -1,6 +1,7 @@
 //! A hub shows a member connected to its target before DPS shows the registration.
 
 use berth_emulator::Command;
+use berth_sim::{apply, simulated};
 
 use crate::bed::helpers::{A, B};
 use crate::bed::{AzureBed, DPS};
@@ -38,7 +39,7 @@ async fn move_unseen(bed: &AzureBed) {
     assert_eq!(bed.mapping(UNIT).await.hub, A);
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn connected_member_is_read_again_after_the_lag() {
     let bed = with_resting_member().await;
     let _hold = bed.clock.hold();
@@ -47,7 +48,7 @@ async fn connected_member_is_read_again_after_the_lag() {
     bed.within(1, async || bed.mapping(UNIT).await.hub == B).await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn connected_member_is_read_again_only_once() {
     let bed = with_resting_member().await;
     let _hold = bed.clock.hold();

@@ -3,11 +3,13 @@
 mod disconnects;
 mod retries;
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use berth_azure::id::DeviceId;
 use berth_client::v1;
+use berth_sim::{apply, simulated};
 use berth_tests::emulator::Devices;
+use tokio::time::Instant;
 
 use crate::bed::migration::MigrationTest;
 use crate::bed::{AzureBed, HUBS, emulator, fail, ids};
@@ -30,7 +32,7 @@ async fn migrate_with_nudge(mode: v1::MigrationMode, ramp: v1::MigrationRamp) ->
     test
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn method_nudge_moves_devices() {
     let ramp = v1::MigrationRamp { nudge_method: "reprovision".to_owned(), ..Default::default() };
     let test = migrate_with_nudge(v1::MigrationMode::Handover, ramp).await;
@@ -39,7 +41,7 @@ async fn method_nudge_moves_devices() {
 }
 
 /// The mappings revert immediately, while the devices are still connected to the target.
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn immediate_rollback_nudges_devices_on_target() {
     let ramp = v1::MigrationRamp { nudge_method: "reprovision".to_owned(), ..Default::default() };
     let mut test = migrate_with_nudge(v1::MigrationMode::Handover, ramp).await;
@@ -50,7 +52,7 @@ async fn immediate_rollback_nudges_devices_on_target() {
 }
 
 /// The first leader's nudges all fail, so its successor must repeat them.
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn next_leader_repeats_the_nudges_of_an_immediate_rollback() {
     let ramp = v1::MigrationRamp { nudge_method: "reprovision".to_owned(), ..Default::default() };
     let mut test = migrate_with_nudge(v1::MigrationMode::Handover, ramp).await;
@@ -65,14 +67,14 @@ async fn next_leader_repeats_the_nudges_of_an_immediate_rollback() {
 
 /// Lookups return the target immediately. Without a nudge, the devices would stay on the source until they
 /// restart.
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn cut_over_nudges_devices_on_source() {
     let ramp = v1::MigrationRamp { nudge_method: "reprovision".to_owned(), ..Default::default() };
     migrate_with_nudge(v1::MigrationMode::CutOver, ramp).await.stop().await;
 }
 
 /// The twin moves to the target with both the desired property and the device's acknowledgement.
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn property_nudge_moves_devices() {
     let ramp = v1::MigrationRamp { nudge_property: "reprovision".to_owned(), ..Default::default() };
     let test = migrate_with_nudge(v1::MigrationMode::Handover, ramp).await;
@@ -89,7 +91,7 @@ async fn property_nudge_moves_devices() {
 
 /// Devices nudged faster than the target can register them would have no hub while they wait. The leader must
 /// also detect arrivals while it still instructs other members.
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn handover_is_paced_by_target_registration_rate() {
     const FACTOR: u32 = 4;
     // An S1 hub of one unit.

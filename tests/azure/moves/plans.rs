@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use berth_client::v1;
 use berth_emulator::Command;
+use berth_sim::{apply, simulated};
 use v1::plan_migration_request::Message;
 
 use crate::bed::migration::{DEVICES, MigrationTest};
@@ -39,7 +40,7 @@ impl MigrationTest {
 }
 
 /// Only enrollments show which devices cannot be reprovisioned, so the plan extrapolates from a sample.
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn plan_estimates_devices_that_cannot_be_reprovisioned() {
     let mut test = MigrationTest::start().await;
     for id in ids("unit-", DEVICES / 2) {
@@ -76,7 +77,7 @@ async fn plan_estimates_devices_that_cannot_be_reprovisioned() {
     test.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn plan_estimates_queued_messages() {
     let mut test = MigrationTest::start().await;
     for device in ids("unit-", DEVICES) {

@@ -1,6 +1,7 @@
 //! The progress and the advice of a move are true of its devices.
 
 use berth_azure::hub::DeviceStatus;
+use berth_sim::{apply, simulated};
 
 use crate::bed::helpers::{A, B};
 use crate::bed::{AzureBed, DPS, fail};
@@ -11,7 +12,7 @@ async fn start_move(bed: &AzureBed, flags: &str) {
     bed.berth(&format!("migrate create --from {A} --to {B} --automatic {flags}")).await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn sleeping_devices_do_not_block_a_move() {
     let bed = AzureBed::with_individuals(2).await;
     start_move(&bed, "--nudge reprovision").await;
@@ -20,7 +21,7 @@ async fn sleeping_devices_do_not_block_a_move() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn rollback_counts_the_lookups_that_are_back() {
     let bed = AzureBed::with_individuals(2).await;
     start_move(&bed, "").await;
@@ -33,7 +34,7 @@ async fn rollback_counts_the_lookups_that_are_back() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn revoked_and_deleted_device_is_to_be_removed() {
     let bed = AzureBed::with_individuals(1).await;
     bed.set_identities(&[UNIT.to_owned()], DeviceStatus::Disabled).await;
@@ -46,7 +47,7 @@ async fn revoked_and_deleted_device_is_to_be_removed() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn enrollment_without_its_key_is_not_written() {
     let bed = AzureBed::with_individuals(1).await;
     bed.run(fail("dps.enrollment.attestation", 200, Some(r#"{"type":"symmetricKey"}"#), 1_000)).await;
@@ -56,7 +57,7 @@ async fn enrollment_without_its_key_is_not_written() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn balance_counts_the_retired_devices_of_a_source() {
     let bed = AzureBed::with_individuals(4).await;
     bed.decommission(UNIT, A).await;

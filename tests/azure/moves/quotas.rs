@@ -7,6 +7,7 @@ use berth_azure::hub::Identity;
 use berth_azure::id::RegistrationId;
 use berth_client::v1;
 use berth_emulator::{Clock as _, Command, Config, Tier};
+use berth_sim::{apply, simulated};
 use berth_tests::emulator::{Devices, EmulatorBuilder};
 
 use crate::bed::migration::MigrationTest;
@@ -116,7 +117,7 @@ impl MigrationTest {
     }
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn handover_of_individual_enrollments_costs_three_calls() {
     let mut test = MigrationTest::with_connected_devices(None).await;
     let id = RegistrationId::new("unit-000000").unwrap();
@@ -130,7 +131,7 @@ async fn handover_of_individual_enrollments_costs_three_calls() {
     test.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn handover_of_a_group_costs_one_call_and_fits_the_quota() {
     let mut test = MigrationTest::with_connected_devices(Some("meters")).await;
     test.point("meters", B).await;
@@ -144,7 +145,7 @@ async fn handover_of_a_group_costs_one_call_and_fits_the_quota() {
     test.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn sleeping_devices_cost_a_small_share_and_no_copy_confirms_a_move() {
     let mut test = MigrationTest::with_sleeping_devices().await;
     for id in ids("unit-", 30) {
@@ -161,7 +162,7 @@ async fn sleeping_devices_cost_a_small_share_and_no_copy_confirms_a_move() {
     test.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn sleeping_device_gets_one_nudge() {
     let mut test = MigrationTest::with_sleeping_devices().await;
     test.start_move("reprovision").await;
@@ -172,7 +173,7 @@ async fn sleeping_device_gets_one_nudge() {
     test.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn device_that_connects_again_gets_another_nudge_without_a_dps_call() {
     let mut test = MigrationTest::with_sleeping_devices().await;
     test.start_move("reprovision").await;
@@ -186,7 +187,7 @@ async fn device_that_connects_again_gets_another_nudge_without_a_dps_call() {
     test.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn lookups_follow_a_device_that_wakes_soon_after_its_update() {
     let mut test = MigrationTest::with_sleeping_devices().await;
     test.start_move("").await;
@@ -198,7 +199,7 @@ async fn lookups_follow_a_device_that_wakes_soon_after_its_update() {
     test.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn lookups_follow_a_device_that_wakes_much_later() {
     let mut test = MigrationTest::with_sleeping_devices().await;
     test.start_move("").await;
@@ -213,7 +214,7 @@ async fn lookups_follow_a_device_that_wakes_much_later() {
     test.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn turns_find_a_move_that_a_lagging_query_hides() {
     let mut test = MigrationTest::with_large_hubs().await;
     test.bed.seed_and_assign("unit-", A, 10).await;
@@ -225,7 +226,7 @@ async fn turns_find_a_move_that_a_lagging_query_hides() {
     test.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn all_members_are_polled_while_the_destination_refuses_queries() {
     let mut test = MigrationTest::with_sleeping_devices().await;
     test.bed.run(fail("hub.query", 403, None, 1_000)).await;
@@ -239,7 +240,7 @@ async fn all_members_are_polled_while_the_destination_refuses_queries() {
     test.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn status_names_the_quota_that_a_move_waits_for() {
     let mut test = MigrationTest::with_sleeping_devices().await;
     test.start_move("").await;
@@ -253,7 +254,7 @@ async fn status_names_the_quota_that_a_move_waits_for() {
     test.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn concurrent_checks_leave_half_of_the_saved_budget_to_reports() {
     let mut test = MigrationTest::with_connected_devices(None).await;
     test.pass(5).await;

@@ -7,6 +7,7 @@ use berth_azure::id::RegistrationId;
 use berth_client::v1;
 use berth_client::v1::{DriftClass, MigrationPhase, ReportFinding};
 use berth_emulator::Command;
+use berth_sim::{apply, simulated};
 use berth_tests::emulator::Devices;
 use serde_json::json;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -106,7 +107,7 @@ pub async fn call_hook(bed: &AzureBed, device: &str, id: &str) -> u16 {
          content-type: application/json\r\ncontent-length: {}\r\n\r\n{body}",
         body.len()
     );
-    let mut stream = tokio::net::TcpStream::connect(bed.node.addresses().http).await.unwrap();
+    let mut stream = berth_host::net::TcpStream::connect(&[bed.node.addresses().http]).await.unwrap();
     stream.write_all(request.as_bytes()).await.unwrap();
     let mut response = String::new();
     stream.read_to_string(&mut response).await.unwrap();
@@ -121,7 +122,7 @@ async fn assert_learned(bed: &AzureBed) {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn sweep_learns_ids_and_retires_only_the_deleted_device() {
     // A device without an identity would soon register again.
     let test = enrolled_with(255).await;
@@ -141,7 +142,7 @@ async fn sweep_learns_ids_and_retires_only_the_deleted_device() {
     test.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn reports_follow_moves_with_one_scan() {
     for first in ["left-000000", "boiler-000000", "device@product000000"] {
         let test = imported().await;
@@ -157,7 +158,7 @@ async fn reports_follow_moves_with_one_scan() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn failed_scan_reports_no_orphan() {
     let test = imported().await;
     test.bed.run(fail("dps.enrollment.query", 503, None, 1)).await;
@@ -167,7 +168,7 @@ async fn failed_scan_reports_no_orphan() {
     test.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn lookups_read_through() {
     let test = enrolled().await;
     let scope = v1::DesiredScope { name: SCOPE.to_owned(), read_through: Some(true), ..Default::default() };
@@ -180,7 +181,7 @@ async fn lookups_read_through() {
     test.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn hook_learns_ids_and_refuses_duplicates() {
     let test = imported().await;
     for (device, id) in fleet() {
@@ -194,7 +195,7 @@ async fn hook_learns_ids_and_refuses_duplicates() {
     test.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn second_enrollment_is_a_duplicate_until_the_first_is_deleted() {
     let test = imported().await;
     let bed = &test.bed;
@@ -218,7 +219,7 @@ async fn second_enrollment_is_a_duplicate_until_the_first_is_deleted() {
     test.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn sweep_adopts_seeded_devices() {
     let bed = AzureBed::start(emulator()).await;
     let (dps, hub, prefix) = (DPS.to_owned(), HUBS[0].to_owned(), "pump@".to_owned());
@@ -230,7 +231,7 @@ async fn sweep_adopts_seeded_devices() {
     bed.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn plan_finds_every_enrollment() {
     let mut test = imported().await;
     let plan = test.plan(50).await;
@@ -238,7 +239,7 @@ async fn plan_finds_every_enrollment() {
     test.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn handover_and_rollback_need_no_sweep() {
     let mut test = imported().await;
     let ramp = v1::MigrationRamp { nudge_method: "reprovision".to_owned(), ..Default::default() };

@@ -4,6 +4,7 @@ use berth_azure::IfMatch;
 use berth_azure::dps::ProvisioningStatus;
 use berth_emulator::Command;
 use berth_proto::v1::{MappingStatus, MigrationPhase};
+use berth_sim::{apply, simulated};
 
 use crate::bed::helpers::{A, B};
 use crate::bed::{AzureBed, fail};
@@ -36,7 +37,7 @@ async fn assert_retired_at(bed: &AzureBed, hub: &str) {
     assert_eq!(bed.enrolled_hub(RETIRED).await, hub);
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn move_redirects_a_retired_device_after_the_last_wave() {
     for mode in ["", "--cut-over"] {
         let bed = with_retired_device().await;
@@ -55,7 +56,7 @@ async fn move_redirects_a_retired_device_after_the_last_wave() {
     }
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn rollback_returns_a_retired_device() {
     for (mode, flag) in [("", ""), ("", "--now"), ("--cut-over", ""), ("--cut-over", "--follow")] {
         let bed = with_retired_device().await;
@@ -69,7 +70,7 @@ async fn rollback_returns_a_retired_device() {
     }
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn rollback_waits_for_a_retired_member_that_has_reappeared() {
     let bed = with_retired_device().await;
     start_move(&bed, "").await;
@@ -82,7 +83,7 @@ async fn rollback_waits_for_a_retired_member_that_has_reappeared() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn move_revives_no_device_that_has_returned_unseen_and_was_deleted_again() {
     for mode in ["", "--cut-over"] {
         let bed = with_retired_device().await;
@@ -96,7 +97,7 @@ async fn move_revives_no_device_that_has_returned_unseen_and_was_deleted_again()
     }
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn move_skips_a_missing_enrollment() {
     let bed = with_retired_device().await;
     bed.dps.delete_enrollment(&RETIRED.parse().unwrap(), &IfMatch::Any).await.unwrap();
@@ -105,7 +106,7 @@ async fn move_skips_a_missing_enrollment() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn move_skips_a_disabled_enrollment() {
     let bed = with_retired_device().await;
     let mut enrollment = bed.dps.enrollment(&RETIRED.parse().unwrap()).await.unwrap();
@@ -129,7 +130,7 @@ async fn with_early_completion() -> AzureBed {
     bed
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn completion_waits_for_the_enrollment_of_a_retired_device() {
     let bed = with_early_completion().await;
     bed.run(Command::ClearFaults).await;
@@ -138,7 +139,7 @@ async fn completion_waits_for_the_enrollment_of_a_retired_device() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn second_completion_gives_up_a_retired_device() {
     let bed = with_early_completion().await;
     assert!(bed.berth("migrate status 1").await.contains("`berth migrate complete 1"));

@@ -5,6 +5,7 @@ use berth_azure::dps::ProvisioningStatus;
 use berth_azure::hub::DeviceStatus;
 use berth_client::v1::{self, MigrationPhase};
 use berth_emulator::{Clock as _, Command};
+use berth_sim::{apply, simulated};
 
 use crate::bed::helpers::{A, B, units};
 use crate::bed::{AzureBed, DPS, fail};
@@ -86,7 +87,7 @@ async fn with_revoked_device() -> AzureBed {
     bed
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn automatic_move_completes() {
     for options in ["--automatic", "--automatic --cut-over"] {
         let bed = with_revoked_device().await;
@@ -100,7 +101,7 @@ async fn automatic_move_completes() {
     }
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn run_succeeds() {
     let bed = with_revoked_device().await;
     let line = format!("migrate run --from hub:{A} --to hub:{B}");
@@ -113,7 +114,7 @@ async fn run_succeeds() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn revoked_wave_does_not_hold_the_next() {
     let bed = with_revoked_device().await;
     bed.try_berth_in_time(&format!("device revoke {HONEST} --reason stolen")).await;
@@ -122,7 +123,7 @@ async fn revoked_wave_does_not_hold_the_next() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn completion_right_after_the_revocation_can_be_repeated() {
     let bed = AzureBed::with_individuals(2).await;
     bed.move_honest_device("").await;
@@ -138,7 +139,7 @@ async fn completion_right_after_the_revocation_can_be_repeated() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn stragglers_are_counted_without_the_revoked_member() {
     let bed = AzureBed::with_individuals(3).await;
     bed.revoke_stolen().await;
@@ -150,7 +151,7 @@ async fn stragglers_are_counted_without_the_revoked_member() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn watch_succeeds_under_the_next_leader() {
     let bed = with_revoked_device().await;
     bed.move_honest_device("--automatic").await;
@@ -160,7 +161,7 @@ async fn watch_succeeds_under_the_next_leader() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn blocked_member_of_a_group_needs_no_stragglers() {
     let bed = AzureBed::with_group(2).await;
     bed.berth(&format!("migrate create --from hub:{A} --to hub:{B} --automatic")).await;
@@ -176,7 +177,7 @@ async fn blocked_member_of_a_group_needs_no_stragglers() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn rollback_ends_without_a_member_that_was_revoked_at_the_target() {
     for (mode, options) in [("", ""), ("", "--now"), ("--cut-over", ""), ("--cut-over", "--follow")] {
         let bed = AzureBed::with_individuals(2).await;
@@ -195,7 +196,7 @@ async fn rollback_ends_without_a_member_that_was_revoked_at_the_target() {
     }
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn way_home_ends_without_a_member_that_was_revoked_in_the_outage() {
     let bed = AzureBed::with_individuals(2).await;
     bed.lose_first_hub("").await;
@@ -214,7 +215,7 @@ async fn way_home_ends_without_a_member_that_was_revoked_in_the_outage() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn way_home_ends_without_the_blocked_member_of_a_group() {
     for arrivals in [1, 2] {
         let bed = AzureBed::realistic().await;
@@ -240,7 +241,7 @@ async fn way_home_ends_without_the_blocked_member_of_a_group() {
     }
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn evacuation_completes_while_its_source_is_lost() {
     let bed = AzureBed::with_individuals(2).await;
     bed.lose_first_hub("").await;
@@ -254,7 +255,7 @@ async fn evacuation_completes_while_its_source_is_lost() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn member_with_only_a_disabled_identity_is_awaited() {
     let bed = AzureBed::with_individuals(2).await;
     bed.set_identities(&[STOLEN.to_owned()], DeviceStatus::Disabled).await;
@@ -267,7 +268,7 @@ async fn member_with_only_a_disabled_identity_is_awaited() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn member_with_only_a_disabled_enrollment_is_awaited() {
     let bed = AzureBed::with_individuals(2).await;
     bed.set_enrollment_status(ProvisioningStatus::Disabled).await;
@@ -277,7 +278,7 @@ async fn member_with_only_a_disabled_enrollment_is_awaited() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn enrollment_that_was_just_enabled_stops_the_command() {
     let bed = with_revoked_device().await;
     bed.move_honest_device("").await;
@@ -288,7 +289,7 @@ async fn enrollment_that_was_just_enabled_stops_the_command() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn member_that_is_reinstated_during_the_move_arrives() {
     let bed = with_revoked_device().await;
     bed.move_honest_device("").await;
@@ -303,7 +304,7 @@ async fn member_that_is_reinstated_during_the_move_arrives() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn move_does_not_end_while_dps_cannot_confirm_the_revocation() {
     let bed = with_revoked_device().await;
     bed.move_honest_device("--automatic --cut-over").await;
@@ -317,7 +318,7 @@ async fn move_does_not_end_while_dps_cannot_confirm_the_revocation() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn reopened_identity_is_drift_with_the_advice_to_revoke() {
     let bed = with_revoked_device().await;
     bed.set_identities(&[STOLEN.to_owned()], DeviceStatus::Enabled).await;
@@ -339,7 +340,7 @@ async fn with_open_identity() -> AzureBed {
     bed
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn open_identity_is_drift_until_the_revocation_is_repeated() {
     let bed = with_open_identity().await;
     assert!(bed.lists_open_identity().await);
@@ -355,7 +356,7 @@ async fn open_identity_is_drift_until_the_revocation_is_repeated() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn sweep_ends_the_drift_of_an_identity_that_was_disabled_by_hand() {
     let bed = with_open_identity().await;
     bed.pass_minutes(2, 10).await;
@@ -365,7 +366,7 @@ async fn sweep_ends_the_drift_of_an_identity_that_was_disabled_by_hand() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn member_with_an_open_identity_blocks_nothing_and_stays_drift() {
     for options in ["--automatic", "--automatic --cut-over"] {
         let bed = with_open_identity().await.crash().await;
@@ -378,7 +379,7 @@ async fn member_with_an_open_identity_blocks_nothing_and_stays_drift() {
     }
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn revoked_device_that_had_no_scope_blocks_no_move() {
     let bed = AzureBed::realistic().await;
     bed.seed("unit-", A, 2).await;

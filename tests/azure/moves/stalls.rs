@@ -2,6 +2,7 @@
 
 use berth_azure::dps::{AllocationPolicy, CustomAllocation};
 use berth_azure::{IfMatch, Secret, Unknown};
+use berth_sim::{apply, simulated};
 use serde_json::Value;
 
 use crate::bed::helpers::{A, B};
@@ -39,7 +40,7 @@ impl AzureBed {
     }
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn move_stalls_five_minutes_after_its_last_arrival_and_then_recovers() {
     let bed = AzureBed::with_individuals(3).await;
     let devices = Vec::from_iter(ids("unit-", 3));
@@ -68,7 +69,7 @@ async fn move_stalls_five_minutes_after_its_last_arrival_and_then_recovers() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn stalled_rollback_is_marked_and_its_advice_lists_the_waiting_member() {
     let bed = AzureBed::with_individuals(3).await;
     bed.berth(&format!("migrate create --from {A} --to {B} --automatic")).await;
@@ -86,7 +87,7 @@ async fn stalled_rollback_is_marked_and_its_advice_lists_the_waiting_member() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn disconnect_that_waits_for_the_hook_says_so() {
     let bed = AzureBed::with_individuals(2).await;
     let id = ID.parse().unwrap();
@@ -119,7 +120,7 @@ fn assert_flags_once(output: &str) {
     }
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn json_of_a_waiting_move_has_the_connection_flags_once() {
     let bed = AzureBed::with_individuals(6).await;
     bed.start_two_waves().await;
@@ -130,7 +131,7 @@ async fn json_of_a_waiting_move_has_the_connection_flags_once() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn json_of_a_blocker_has_the_connection_flags_once() {
     let bed = AzureBed::with_individuals(2).await;
     bed.set_identities(&[ID.to_owned()], berth_azure::hub::DeviceStatus::Disabled).await;
@@ -142,7 +143,7 @@ async fn json_of_a_blocker_has_the_connection_flags_once() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn move_with_a_queue_has_not_stalled() {
     let bed = AzureBed::with_individuals(20).await;
     bed.berth(&format!("migrate create --from {A} --to {B} --automatic --rate 1")).await;
@@ -151,7 +152,7 @@ async fn move_with_a_queue_has_not_stalled() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn blocked_member_hides_no_stall() {
     let bed = AzureBed::with_individuals(3).await;
     bed.set_identities(&[ID.to_owned()], berth_azure::hub::DeviceStatus::Disabled).await;
@@ -161,7 +162,7 @@ async fn blocked_member_hides_no_stall() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn wave_below_its_threshold_offers_the_release() {
     let bed = AzureBed::with_individuals(6).await;
     bed.start_two_waves().await;
@@ -171,7 +172,7 @@ async fn wave_below_its_threshold_offers_the_release() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn move_whose_target_is_down_warns_against_a_release_and_offers_no_disconnect() {
     let bed = AzureBed::with_individuals(6).await;
     bed.start_two_waves().await;
@@ -182,7 +183,7 @@ async fn move_whose_target_is_down_warns_against_a_release_and_offers_no_disconn
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn each_waiting_member_has_a_reason_that_fits_a_terminal() {
     let bed = AzureBed::with_individuals(6).await;
     bed.start_two_waves().await;
@@ -199,7 +200,7 @@ async fn each_waiting_member_has_a_reason_that_fits_a_terminal() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn member_that_has_not_returned_is_not_shown_as_settled() {
     let bed = AzureBed::with_individuals(6).await;
     bed.berth(&format!("migrate create --from {A} --to {B} --automatic")).await;
@@ -212,7 +213,7 @@ async fn member_that_has_not_returned_is_not_shown_as_settled() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn missing_device_may_have_moved_while_dps_is_down() {
     let bed = AzureBed::with_individuals(2).await;
     bed.delete_identities(&[ID.to_owned()], A).await;
@@ -222,7 +223,7 @@ async fn missing_device_may_have_moved_while_dps_is_down() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn diagnosis_of_a_member_mentions_its_move() {
     let bed = AzureBed::with_individuals(2).await;
     bed.berth(&format!("migrate create --from {A} --to {B} --automatic")).await;

@@ -5,6 +5,7 @@ use std::time::Duration;
 use berth_azure::IfMatch;
 use berth_emulator::Clock;
 use berth_proto::v1;
+use berth_sim::{apply, simulated};
 use serde_json::{Value, json};
 
 use crate::KEY;
@@ -90,7 +91,7 @@ impl AzureBed {
     }
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn advised_move_brings_the_latecomers_to_the_route() {
     let bed = AzureBed::with_tenant().await;
     bed.start_move(
@@ -109,7 +110,7 @@ async fn advised_move_brings_the_latecomers_to_the_route() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn rollback_counts_the_devices_that_a_closed_stamp_sent_to_the_target() {
     let bed = AzureBed::with_tenant().await;
     bed.berth("stamp cordon s").await;
@@ -123,7 +124,7 @@ async fn rollback_counts_the_devices_that_a_closed_stamp_sent_to_the_target() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn abandoned_placement_is_named_after_a_day() {
     let bed = AzureBed::with_tenant().await;
     bed.berth(&format!(
@@ -137,7 +138,7 @@ async fn abandoned_placement_is_named_after_a_day() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn group_waits_until_its_hub_list_has_the_target() {
     let bed = AzureBed::with_tenant().await;
     bed.hook_group(&[A], IfMatch::Any).await;
@@ -148,7 +149,7 @@ async fn group_waits_until_its_hub_list_has_the_target() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn enrollment_waits_until_its_hub_list_has_the_target() {
     let bed = AzureBed::with_tenant().await;
     let enrollment = |hubs| bed.hooked(json!({ "registrationId": "other-a-000000" }), hubs);
@@ -160,7 +161,7 @@ async fn enrollment_waits_until_its_hub_list_has_the_target() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn balance_names_the_routes_of_a_stamp_that_loses_devices() {
     let bed = AzureBed::with_tenant().await;
     assert!(bed.berth("balance --empty hub-a").await.contains("its routes stay (`cora`)"));

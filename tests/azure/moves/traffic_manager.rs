@@ -13,6 +13,7 @@ use berth_azure::traffic_manager::{
 use berth_azure::{ARM_SCOPE, Client, Credential, Endpoints, KeySource, StoredToken, System, Transport};
 use berth_client::v1;
 use berth_emulator::{Command, FailNext};
+use berth_sim::{apply, simulated};
 use berth_tests::process::eventually;
 use serde_json::{Value, json};
 use tonic::Code;
@@ -209,7 +210,7 @@ fn at_source() -> (Vec<String>, String) {
     (vec![HUBS[0].to_owned()], "s".to_owned())
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn cut_over_flips_then_updates_endpoints_then_waits_for_dns() {
     use v1::TrafficStage::Done;
     let mut test = TrafficTest::start().await;
@@ -260,7 +261,7 @@ async fn cut_over_flips_then_updates_endpoints_then_waits_for_dns() {
     test.base.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn handover_updates_endpoints_on_completion() {
     use v1::TrafficStage::LeftAlone;
     let mut test = TrafficTest::start().await;
@@ -297,7 +298,7 @@ async fn handover_updates_endpoints_on_completion() {
     test.base.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn rollback_flips_then_restores_endpoints() {
     use v1::TrafficStage::{Done, Returned};
     let mut test = TrafficTest::start().await;
@@ -341,7 +342,7 @@ async fn rollback_flips_then_restores_endpoints() {
     test.base.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn arm_rejection_pauses_without_reverting_mappings() {
     use v1::TrafficStage::{Done, Intended, Waiting};
     let mut test = TrafficTest::start().await;
@@ -369,7 +370,7 @@ async fn arm_rejection_pauses_without_reverting_mappings() {
     test.base.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn rollback_skips_and_reports_externally_changed_endpoint() {
     use v1::TrafficStage::{Done, LeftAlone, Returned};
     let mut test = TrafficTest::start().await;
@@ -388,7 +389,7 @@ async fn rollback_skips_and_reports_externally_changed_endpoint() {
     test.base.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn new_leader_resumes_interrupted_endpoint_update() {
     use v1::TrafficStage::{Done, Intended};
     let mut test = TrafficTest::start().await;
@@ -417,7 +418,7 @@ async fn new_leader_resumes_interrupted_endpoint_update() {
     test.base.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn rollback_restores_endpoint_that_a_late_write_switches() {
     let mut test = TrafficTest::start().await;
     test.start_cut_over(vec![step("green", Some(500), Some(true))]).await;
@@ -435,7 +436,7 @@ async fn rollback_restores_endpoint_that_a_late_write_switches() {
     test.base.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn unknown_endpoint_stops_every_command_before_any_change() {
     let test = TrafficTest::start().await;
     for command in [
@@ -452,7 +453,7 @@ async fn unknown_endpoint_stops_every_command_before_any_change() {
     test.base.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn typo_that_the_plan_missed_changes_no_endpoint_and_can_be_abandoned() {
     let mut test = TrafficTest::start().await;
     // The plan and the creation each read two endpoints.
@@ -472,7 +473,7 @@ async fn typo_that_the_plan_missed_changes_no_endpoint_and_can_be_abandoned() {
     test.base.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn manual_migration_can_precede_its_endpoint() {
     let test = TrafficTest::start().await;
     let output = test.base.bed.berth(&format!("migrate create --from s --to t {TYPO}")).await;

@@ -2,6 +2,7 @@
 
 use berth_emulator::Command;
 use berth_proto::v1::{MigrationPhase, ReportFinding};
+use berth_sim::{apply, simulated};
 use berth_tests::emulator::Devices;
 
 use crate::bed::helpers::{A, B, fleet_size, some};
@@ -26,7 +27,7 @@ async fn instruct_all(bed: &AzureBed) {
     bed.within(30, async || bed.first_migration().await.members.unwrap().staged == 0).await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn lookups_follow_a_group_before_its_turn() {
     let bed = with_canary().await;
     bed.place_all(&some(200), B).await;
@@ -35,7 +36,7 @@ async fn lookups_follow_a_group_before_its_turn() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn rollback_brings_back_the_members_that_it_never_instructed() {
     let bed = with_canary().await;
     bed.berth("migrate rollback 1").await;
@@ -48,7 +49,7 @@ async fn rollback_brings_back_the_members_that_it_never_instructed() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn forced_rollback_counts_the_members_at_the_target() {
     let bed = with_canary().await;
     bed.berth("migrate rollback 1").await;
@@ -60,7 +61,7 @@ async fn forced_rollback_counts_the_members_at_the_target() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn lookups_follow_stragglers_although_the_scope_enforces() {
     let count = fleet_size() / 20;
     let bed = AzureBed::with_individuals(count).await;
@@ -78,7 +79,7 @@ async fn lookups_follow_stragglers_although_the_scope_enforces() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn later_registration_overrides_a_confirmed_cut_over() {
     for completes in [false, true] {
         let bed = AzureBed::with_individuals(1).await;
@@ -98,7 +99,7 @@ async fn later_registration_overrides_a_confirmed_cut_over() {
     }
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn member_that_is_enrolled_late_starts_within_five_minutes() {
     let bed = AzureBed::realistic().await;
     bed.assign("unit-", A, 1).await;
@@ -109,7 +110,7 @@ async fn member_that_is_enrolled_late_starts_within_five_minutes() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn answered_nudges_confirm_a_move_that_queries_hide() {
     let fleet = Devices::new("unit-", 150).spread_ms(60_000);
     let bed = AzureBed::real_time(realistic_emulator().devices(fleet), 1).await;
@@ -145,12 +146,12 @@ async fn assert_sleep_is_cheap(refuses_queries: bool) {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn sleeping_members_cost_about_one_call_an_hour() {
     assert_sleep_is_cheap(false).await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn sleeping_members_cost_no_more_if_the_hub_refuses_queries() {
     assert_sleep_is_cheap(true).await;
 }

@@ -4,6 +4,7 @@ use berth_azure::IfMatch;
 use berth_azure::hub::DeviceStatus;
 use berth_emulator::Command;
 use berth_proto::v1::{self, DriftClass, MigrationPhase};
+use berth_sim::{apply, simulated};
 
 use crate::bed::helpers::{A, B};
 use crate::bed::{AzureBed, HUBS, device, ids};
@@ -61,7 +62,7 @@ async fn await_hub(bed: &AzureBed, hub: &str) {
     bed.within(2, async || bed.mapping(PUMP).await.hub == hub).await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn member_is_followed_there_and_back() {
     let bed = in_handover().await;
     reconfigure(&bed, A, B).await;
@@ -75,7 +76,7 @@ async fn member_is_followed_there_and_back() {
     bed.reach(MigrationPhase::RolledBack).await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn rollback_advises_enabling_the_identity_at_the_source() {
     let bed = in_handover().await;
     reconfigure(&bed, A, B).await;
@@ -86,7 +87,7 @@ async fn rollback_advises_enabling_the_identity_at_the_source() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn copy_alone_moves_no_member() {
     let bed = in_handover().await;
     disconnect(&bed, A).await;
@@ -95,7 +96,7 @@ async fn copy_alone_moves_no_member() {
     assert_eq!(bed.mapping(PUMP).await.hub, A);
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn member_follows_after_the_old_hub_has_shown_a_stale_connection_for_five_minutes() {
     let bed = in_handover().await;
     bed.connect(PUMP, B).await;
@@ -107,14 +108,14 @@ async fn member_follows_after_the_old_hub_has_shown_a_stale_connection_for_five_
     await_hub(&bed, B).await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn sleeping_member_follows_its_only_enabled_identity() {
     let bed = in_handover().await;
     disable(&bed, A).await;
     await_hub(&bed, B).await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn unused_copy_at_the_target_takes_no_member_from_a_third_hub() {
     let bed = in_handover().await;
     bed.create_identities(&[PUMP.to_owned()], HUBS[2]).await;
@@ -125,7 +126,7 @@ async fn unused_copy_at_the_target_takes_no_member_from_a_third_hub() {
     assert_eq!(bed.mapping(PUMP).await.hub, A);
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn sleeping_member_with_a_third_copy_follows_once_it_has_used_the_target() {
     let bed = in_handover().await;
     bed.create_identities(&[PUMP.to_owned()], HUBS[2]).await;
@@ -136,7 +137,7 @@ async fn sleeping_member_with_a_third_copy_follows_once_it_has_used_the_target()
     await_hub(&bed, B).await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn member_does_not_follow_against_its_direction() {
     let bed = in_handover().await;
     reconfigure(&bed, A, B).await;
@@ -146,7 +147,7 @@ async fn member_does_not_follow_against_its_direction() {
     assert_eq!(bed.mapping(PUMP).await.hub, B);
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn disabled_mapping_does_not_follow_a_copy() {
     let bed = with_copy().await;
     disable(&bed, A).await;
@@ -158,7 +159,7 @@ async fn disabled_mapping_does_not_follow_a_copy() {
     assert_eq!(bed.mapping(PUMP).await.hub, A);
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn waiting_members_cost_few_reads_and_a_late_one_is_found() {
     let bed = AzureBed::realistic().await;
     let pumps = Vec::from_iter(ids("pump-", 150));
@@ -181,7 +182,7 @@ async fn waiting_members_cost_few_reads_and_a_late_one_is_found() {
     assert!(bed.are_at(&pumps[..149], Some(A)));
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn duplicate_becomes_drift_that_can_be_adopted() {
     let bed = with_copy().await;
     assert_eq!(drift_after_sweep(&bed).await, [DriftClass::Duplicate]);
@@ -195,7 +196,7 @@ async fn duplicate_becomes_drift_that_can_be_adopted() {
     assert_eq!(bed.mapping(PUMP).await.hub, B);
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn identity_is_no_duplicate_while_both_hubs_show_a_connection() {
     let bed = with_copy().await;
     bed.finish_sweep().await;
@@ -203,7 +204,7 @@ async fn identity_is_no_duplicate_while_both_hubs_show_a_connection() {
     assert_eq!(drift_after_sweep(&bed).await, [DriftClass::Pending]);
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn identity_is_no_duplicate_while_the_device_sleeps() {
     let bed = with_copy().await;
     bed.finish_sweep().await;
@@ -211,7 +212,7 @@ async fn identity_is_no_duplicate_while_the_device_sleeps() {
     assert_eq!(drift_after_sweep(&bed).await, [DriftClass::Pending]);
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn copy_on_a_standby_does_not_hide_a_missing_identity() {
     let bed = with_copy().await;
     bed.berth(&format!("hub offline {B}")).await;
@@ -219,7 +220,7 @@ async fn copy_on_a_standby_does_not_hide_a_missing_identity() {
     assert_eq!(drift_after_sweep(&bed).await, [DriftClass::Missing]);
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn check_of_a_missing_device_names_the_hub_that_it_cannot_search() {
     let bed = with_copy().await;
     bed.delete_identities(&[PUMP.to_owned()], A).await;
@@ -228,7 +229,7 @@ async fn check_of_a_missing_device_names_the_hub_that_it_cannot_search() {
     assert!(text.contains("MISSING") && text.contains(&format!("cannot search hub `{B}`")), "{text}");
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn event_lists_an_unknown_identity_that_can_be_adopted() {
     let bed = with_copy().await;
     bed.create_identities(&["valve".to_owned()], B).await;
@@ -238,7 +239,7 @@ async fn event_lists_an_unknown_identity_that_can_be_adopted() {
     assert_eq!([mapping.hub, mapping.scope], [B, ""]);
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn unknown_device_with_two_silent_identities_is_not_adopted() {
     let bed = with_copy().await;
     bed.berth(&format!("device remove {PUMP}")).await;
@@ -248,7 +249,7 @@ async fn unknown_device_with_two_silent_identities_is_not_adopted() {
     assert!(code != 0 && output.contains("which identity it uses"), "{output}");
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn device_that_a_rollback_has_overtaken_is_listed_until_it_returns() {
     let bed = in_handover().await;
     bed.berth("migrate rollback 1").await;
@@ -261,7 +262,7 @@ async fn device_that_a_rollback_has_overtaken_is_listed_until_it_returns() {
     bed.within(2, async || !is_listed().await).await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn revoked_device_does_not_move_to_its_copy() {
     for bed in [with_copy().await, in_handover().await] {
         revoke(&bed, A).await;
@@ -274,7 +275,7 @@ async fn revoked_device_does_not_move_to_its_copy() {
     }
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn offline_report_finds_a_member_at_its_target() {
     let bed = in_handover().await;
     bed.pass_minutes(2, 20).await;
@@ -287,7 +288,7 @@ async fn offline_report_finds_a_member_at_its_target() {
     assert!(arrival.await.is_some());
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn adopted_revocation_stays_although_a_copy_is_enabled() {
     let bed = with_copy().await;
     disable(&bed, A).await;
@@ -298,7 +299,7 @@ async fn adopted_revocation_stays_although_a_copy_is_enabled() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn rollback_of_a_cut_over_lists_a_member_at_the_target() {
     let bed = with_copy().await;
     bed.berth(&format!("migrate create {PUMP} --to {B} --cut-over --automatic")).await;
@@ -319,7 +320,7 @@ async fn rolled_back_asleep() -> AzureBed {
     bed
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn rollback_says_for_an_hour_that_it_may_have_missed_a_move() {
     let bed = rolled_back_asleep().await;
     let is_qualified = async || bed.berth("migrate status 1").await.contains("counts as returned unless");
@@ -328,7 +329,7 @@ async fn rollback_says_for_an_hour_that_it_may_have_missed_a_move() {
     assert!(!is_qualified().await);
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn member_that_is_disabled_after_a_rollback_has_not_moved() {
     let bed = rolled_back_asleep().await;
     disable(&bed, A).await;
@@ -337,7 +338,7 @@ async fn member_that_is_disabled_after_a_rollback_has_not_moved() {
     assert_eq!(drift_after_sweep(&bed).await, [DriftClass::Disabled, DriftClass::Pending]);
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn plan_says_that_a_handover_needs_hub_credentials() {
     let bed = with_copy().await;
     let plan = format!("migrate plan {PUMP} --to {B}");

@@ -7,6 +7,7 @@ use berth_azure::hub::Identity;
 use berth_emulator::{Clock as _, Command};
 use berth_proto::v1::ReportFinding::{Changed, Negative, NotVerified};
 use berth_proto::v1::{self, MappingStatus, MigrationPhase, NegativeKind};
+use berth_sim::{apply, simulated};
 
 use crate::bed::helpers::{A, B};
 use crate::bed::{AzureBed, DPS, device, ids};
@@ -30,7 +31,7 @@ async fn with_instructed_member(lag_ms: u64) -> AzureBed {
     bed
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn reports_retire_no_device_and_back_off() {
     let bed = AzureBed::with_individuals(1).await;
     bed.delete_identities(&[ID.to_owned()], A).await;
@@ -47,7 +48,7 @@ async fn reports_retire_no_device_and_back_off() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn absence_of_a_moving_member_is_temporary() {
     let bed = with_instructed_member(0).await;
     bed.delete_identities(&[ID.to_owned()], A).await;
@@ -55,7 +56,7 @@ async fn absence_of_a_moving_member_is_temporary() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn instructed_member_is_retired_after_five_minutes() {
     let bed = with_instructed_member(0).await;
     bed.delete_identities(&[ID.to_owned()], A).await;
@@ -68,7 +69,7 @@ async fn instructed_member_is_retired_after_five_minutes() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn rollback_restores_an_enrollment_whose_update_dps_does_not_show_yet() {
     let bed = with_instructed_member(30_000).await;
     bed.berth("migrate rollback 1").await;
@@ -78,7 +79,7 @@ async fn rollback_restores_an_enrollment_whose_update_dps_does_not_show_yet() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn rollback_waits_for_an_arrival_that_dps_does_not_show_yet() {
     let bed = with_instructed_member(0).await;
     bed.run(Command::Lie { service: DPS.to_owned(), ms: 4_900 }).await;
@@ -90,7 +91,7 @@ async fn rollback_waits_for_an_arrival_that_dps_does_not_show_yet() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn move_retires_a_scrapped_member_without_a_sweep() {
     let bed = with_instructed_member(0).await;
     bed.dps.delete_registration(&ID.parse().unwrap(), &berth_azure::IfMatch::Any).await.unwrap();
@@ -100,7 +101,7 @@ async fn move_retires_a_scrapped_member_without_a_sweep() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn scrapped_member_blames_no_group() {
     let bed = AzureBed::with_unknown_group(1).await;
     bed.seed("own-", A, 1).await;
@@ -133,19 +134,19 @@ async fn report_until_retired(bed: AzureBed, minutes_max: u32) {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn leader_checks_an_instructed_member_that_apps_keep_missing() {
     report_until_retired(with_instructed_member(0).await, 8).await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn leader_checks_a_staged_member_that_apps_keep_missing() {
     let bed = AzureBed::with_individuals(1).await;
     bed.berth(&format!("migrate create {ID} --to {B}")).await;
     report_until_retired(bed, 2).await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn confirmed_absence_outlasts_ten_minutes_of_an_outage() {
     let bed = AzureBed::with_individuals(1).await;
     bed.delete_identities(&[ID.to_owned()], A).await;
@@ -165,7 +166,7 @@ async fn confirmed_absence_outlasts_ten_minutes_of_an_outage() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn deleted_devices_leave_budget_for_a_moved_one() {
     let bed = AzureBed::with_individuals(61).await;
     bed.berth(&format!("hub update {A} --tier s3 --units 1")).await;
@@ -186,7 +187,7 @@ async fn deleted_devices_leave_budget_for_a_moved_one() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn identity_that_appears_late_is_not_gone_while_the_registry_has_no_budget() {
     let bed = AzureBed::with_individuals(41).await;
     bed.berth(&format!("hub update {A} --tier s1 --units 1")).await;

@@ -5,6 +5,7 @@ use std::time::Duration;
 use berth_azure::IfMatch;
 use berth_emulator::{Clock as _, Command};
 use berth_proto::v1::{DriftClass, MappingStatus, ReportFinding};
+use berth_sim::{apply, simulated};
 use berth_tests::process::eventually;
 
 use crate::app::{Answer, Operation};
@@ -56,17 +57,17 @@ async fn follow_twenty_moves(registration_prefix: &str) {
     assert_eq!(Vec::from_iter(operations.iter().map(Operation::answer)), [Answer::Success; 20]);
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn imported_devices_are_followed_on_a_small_budget() {
     follow_twenty_moves("unit-").await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn imported_devices_are_followed_under_other_registration_ids() {
     follow_twenty_moves("serial-").await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn device_is_followed_although_dps_lags() {
     let bed = with_imported(1, "unit-").await;
     bed.run(Command::Lie { service: DPS.to_owned(), ms: 4_900 }).await;
@@ -75,7 +76,7 @@ async fn device_is_followed_although_dps_lags() {
     assert_eq!(bed.invoke_within(ID, 10).await.answer(), Answer::Success);
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn sighting_without_dps_ends_an_operation_as_temporary() {
     let bed = with_imported(1, "unit-").await;
     bed.place_all(&[ID.to_owned()], B).await;
@@ -87,14 +88,14 @@ async fn sighting_without_dps_ends_an_operation_as_temporary() {
     assert_eq!((response.retry_after, response.other_hub.as_str()), (None, ""));
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn deleted_identity_is_final_within_ten_seconds() {
     let bed = with_imported(1, "unit-").await;
     bed.delete_identities(&[ID.to_owned()], A).await;
     assert_eq!(bed.invoke_within(ID, 10).await.answer(), Answer::NotFound);
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn report_stands_for_a_hub_without_a_credential() {
     let bed = AzureBed::realistic().await.without_hub_credentials().await;
     bed.seed_and_assign("unit-", A, 1).await;
@@ -103,14 +104,14 @@ async fn report_stands_for_a_hub_without_a_credential() {
     assert_eq!(bed.invoke_within(ID, 10).await.answer(), Answer::NotFound);
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn refused_credential_proves_no_absence() {
     let bed = with_deleted(1).await;
     bed.run(fail("hub", 401, None, 1_000)).await;
     assert_eq!(bed.invoke_within(ID, 20).await.answer(), Answer::Temporary);
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn refused_dps_key_proves_no_absence() {
     let bed = with_deleted(1).await;
     bed.run(fail("dps", 401, None, 1_000)).await;
@@ -118,7 +119,7 @@ async fn refused_dps_key_proves_no_absence() {
     assert_eq!(bed.invoke_within(ID, 20).await.answer(), Answer::Temporary);
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn absence_that_only_reports_show_is_cached_briefly() {
     let bed = AzureBed::realistic().await.without_hub_credentials().await;
     bed.seed_and_assign("unit-", A, 1).await;
@@ -132,7 +133,7 @@ async fn absence_that_only_reports_show_is_cached_briefly() {
     assert_eq!(bed.invoke_within(ID, 10).await.answer(), Answer::Success);
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn device_is_followed_although_its_new_hub_is_slow() {
     let bed = with_imported(1, "unit-").await;
     bed.place_all(&[ID.to_owned()], B).await;
@@ -145,7 +146,7 @@ async fn device_is_followed_although_its_new_hub_is_slow() {
     followed.await.unwrap();
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn failing_hub_prevents_a_proof_until_it_is_marked_offline() {
     let bed = with_deleted(1).await;
     bed.set_outage(HUBS[2], true).await;
@@ -156,7 +157,7 @@ async fn failing_hub_prevents_a_proof_until_it_is_marked_offline() {
     assert_eq!(bed.invoke_within(ID, 10).await.answer(), Answer::NotFound);
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn identity_at_an_unlinked_hub_prevents_a_proof() {
     let bed = AzureBed::with_individuals(1).await;
     bed.delete_identities(&[ID.to_owned()], A).await;
@@ -165,7 +166,7 @@ async fn identity_at_an_unlinked_hub_prevents_a_proof() {
     assert_eq!(bed.invoke_within(ID, 10).await.end, Some(Answer::Temporary));
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn device_that_never_had_a_hub_is_awaited_while_dps_is_down() {
     let bed = AzureBed::realistic().await;
     bed.berth(&format!("device assign {ID} --scope {SCOPE}")).await;
@@ -180,7 +181,7 @@ async fn device_that_never_had_a_hub_is_awaited_while_dps_is_down() {
     assert_eq!(bed.invoke_within(ID, 10).await.answer(), Answer::Success);
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn repeated_calls_to_a_deleted_device_back_off() {
     let bed = with_deleted(1).await;
     let mut operations =
@@ -190,7 +191,7 @@ async fn repeated_calls_to_a_deleted_device_back_off() {
     assert!(bed.count_calls("dps.registration") <= 5, "{:?}", bed.azure.calls());
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn devices_without_dps_do_not_wait_for_the_registry() {
     let bed = with_deleted(12).await;
     let devices = Vec::from_iter(ids("unit-", 12));
@@ -200,7 +201,7 @@ async fn devices_without_dps_do_not_wait_for_the_registry() {
     }
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn failed_checks_do_not_prolong_a_later_proof() {
     let bed = with_deleted(1).await;
     bed.set_outage(DPS, true).await;
@@ -227,7 +228,7 @@ async fn with_failed_registration() -> AzureBed {
     bed
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn retry_of_a_failed_registration_is_awaited_although_dps_lags() {
     let bed = with_failed_registration().await;
     bed.run(Command::Lie { service: DPS.to_owned(), ms: 4_900 }).await;
@@ -237,7 +238,7 @@ async fn retry_of_a_failed_registration_is_awaited_although_dps_lags() {
     assert_eq!(bed.mapping(ID).await.hub, B);
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn deleted_identity_with_a_failed_registration_is_final_within_ten_seconds() {
     let bed = with_failed_registration().await;
     bed.delete_identities(&[ID.to_owned()], A).await;

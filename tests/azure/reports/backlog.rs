@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use berth_emulator::{Clock, Command};
 use berth_proto::v1::MappingStatus;
+use berth_sim::{apply, simulated};
 
 use crate::bed::helpers::{A, B, units};
 use crate::bed::{AzureBed, DPS};
@@ -17,7 +18,7 @@ async fn rested(count: u32) -> (AzureBed, Vec<String>) {
     (bed, units(count))
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn devices_of_refused_reports_are_followed_with_one_read_each() {
     let (bed, devices) = rested(300).await;
     bed.place_all(&devices, B).await;
@@ -30,7 +31,7 @@ async fn devices_of_refused_reports_are_followed_with_one_read_each() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn move_within_the_lag_of_dps_is_followed() {
     let (bed, devices) = rested(80).await;
     bed.run(Command::Lie { service: DPS.to_owned(), ms: 4_900 }).await;
@@ -42,7 +43,7 @@ async fn move_within_the_lag_of_dps_is_followed() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn backlog_outlasts_an_outage_of_dps() {
     let (bed, devices) = rested(100).await;
     bed.place_all(&devices, B).await;
@@ -56,7 +57,7 @@ async fn backlog_outlasts_an_outage_of_dps() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn deleted_device_keeps_its_mapping_and_stays_out_of_the_backlog() {
     let (bed, moved) = rested(200).await;
     let (moved, deleted) = moved.split_at(180);

@@ -4,6 +4,7 @@ use berth_azure::IfMatch;
 use berth_azure::hub::DeviceStatus;
 use berth_emulator::Command;
 use berth_proto::v1::{MappingStatus, ReportFinding};
+use berth_sim::{apply, simulated};
 
 use crate::bed::helpers::{A, B, units};
 use crate::bed::{AzureBed, DPS, SCOPE, device};
@@ -28,7 +29,7 @@ async fn carry(bed: &AzureBed) {
     bed.run(Command::Disconnect { hub: B.to_owned(), device: ID.to_owned() }).await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn event_does_not_retire_a_sleeper_that_has_used_another_hub() {
     let bed = with_deleted_identity().await;
     carry(&bed).await;
@@ -40,7 +41,7 @@ async fn event_does_not_retire_a_sleeper_that_has_used_another_hub() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn event_retires_a_device_once_its_other_identity_is_deleted() {
     let bed = with_deleted_identity().await;
     carry(&bed).await;
@@ -52,7 +53,7 @@ async fn event_retires_a_device_once_its_other_identity_is_deleted() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn outage_of_another_hub_stops_no_retirement_of_a_device_with_a_record() {
     let bed = with_deleted_identity().await;
     bed.set_outage(B, true).await;
@@ -61,7 +62,7 @@ async fn outage_of_another_hub_stops_no_retirement_of_a_device_with_a_record() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn outage_of_an_unlinked_hub_postpones_the_event_of_a_device_without_a_record() {
     let bed = with_deleted_identity().await;
     bed.berth(&format!("scope update {SCOPE} --linked-hub {A} --accept LINKS_REMOVED")).await;
@@ -79,7 +80,7 @@ async fn outage_of_an_unlinked_hub_postpones_the_event_of_a_device_without_a_rec
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn sweep_reads_no_twin_at_the_hubs_that_it_has_listed() {
     const DELETED: u32 = 20;
     let bed = AzureBed::with_individuals(10 * DELETED).await;
@@ -94,7 +95,7 @@ async fn sweep_reads_no_twin_at_the_hubs_that_it_has_listed() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn sweep_keeps_the_import_of_a_carried_device_beside_its_leftover() {
     let bed = AzureBed::with_individuals(1).await;
     carry(&bed).await;
@@ -106,7 +107,7 @@ async fn sweep_keeps_the_import_of_a_carried_device_beside_its_leftover() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn lookup_finds_a_restored_identity_while_dps_is_down() {
     let bed = with_deleted_identity().await;
     bed.finish_sweep().await;
@@ -118,7 +119,7 @@ async fn lookup_finds_a_restored_identity_while_dps_is_down() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn disabled_copy_prevents_no_retirement() {
     let bed = with_deleted_identity().await;
     carry(&bed).await;
@@ -130,7 +131,7 @@ async fn disabled_copy_prevents_no_retirement() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn report_corrects_an_import_whose_hub_refuses_the_nodes_key() {
     let bed = AzureBed::with_individuals(1).await;
     let list = bed.dir.path().join("devices.csv");

@@ -4,6 +4,7 @@ use berth_azure::hub::DeviceStatus;
 use berth_azure::{DeviceKey, SharedKey};
 use berth_emulator::Command;
 use berth_proto::v1;
+use berth_sim::{apply, simulated};
 use v1::MappingStatus::{self, Assigned, Disabled, Unassigned};
 
 use crate::bed::helpers::{A, B, printed_commands};
@@ -42,7 +43,7 @@ async fn retired_at_standby() -> AzureBed {
     bed
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn call_does_not_move_a_deleted_device_to_its_leftover() {
     let bed = with_copy().await;
     bed.decommission(UNIT, A).await;
@@ -51,7 +52,7 @@ async fn call_does_not_move_a_deleted_device_to_its_leftover() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn standby_revives_no_retired_device() {
     let bed = retired_at_standby().await;
     bed.pass_minutes(16, 60).await;
@@ -61,7 +62,7 @@ async fn standby_revives_no_retired_device() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn connection_at_the_standby_revives_a_retired_device() {
     let bed = retired_at_standby().await;
     bed.connect(UNIT, B).await;
@@ -69,7 +70,7 @@ async fn connection_at_the_standby_revives_a_retired_device() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn restored_hub_revives_a_device_that_had_moved_there() {
     let bed = AzureBed::with_individuals(1).await;
     bed.berth(&format!("migrate create {UNIT} --to {B} --automatic")).await;
@@ -82,7 +83,7 @@ async fn restored_hub_revives_a_device_that_had_moved_there() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn rollback_revives_no_device_that_was_retired_at_the_target() {
     let bed = with_copy().await;
     evacuate(&bed).await;
@@ -100,7 +101,7 @@ async fn rollback_revives_no_device_that_was_retired_at_the_target() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn copy_is_adopted_only_by_id() {
     let bed = with_copy().await;
     bed.decommission(UNIT, A).await;
@@ -112,7 +113,7 @@ async fn copy_is_adopted_only_by_id() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn return_of_a_retired_device_ends_the_pending_entry_of_its_copy() {
     let bed = with_copy().await;
     bed.decommission(UNIT, A).await;
@@ -126,7 +127,7 @@ async fn return_of_a_retired_device_ends_the_pending_entry_of_its_copy() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn straggler_that_is_connected_to_its_returned_hub_can_be_adopted() {
     let bed = with_copy().await;
     evacuate(&bed).await;
@@ -145,7 +146,7 @@ async fn straggler_that_is_connected_to_its_returned_hub_can_be_adopted() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn connected_copy_ends_no_revocation() {
     let bed = with_copy().await;
     bed.set_identities(&unit(), DeviceStatus::Disabled).await;
@@ -159,7 +160,7 @@ async fn connected_copy_ends_no_revocation() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn printed_command_maps_a_member_that_has_fallen_back() {
     let bed = with_copy().await;
     bed.delete_record(UNIT).await;
@@ -193,7 +194,7 @@ async fn assert_rollback_waits(bed: &AzureBed) {
     bed.await_status("is connected to the target").await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn rollback_waits_for_a_member_that_uses_its_copy() {
     let bed = evacuated_to_copy().await;
     bed.berth("migrate rollback 1").await;
@@ -205,7 +206,7 @@ async fn rollback_waits_for_a_member_that_uses_its_copy() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn rollback_does_not_disconnect_a_member_from_its_copy() {
     let bed = evacuated_to_copy().await;
     bed.berth("migrate rollback 1 --disconnect 10s").await;
@@ -213,7 +214,7 @@ async fn rollback_does_not_disconnect_a_member_from_its_copy() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn rollback_stops_waiting_for_a_copy_if_the_target_fails() {
     let bed = evacuated_to_copy().await;
     bed.berth("migrate rollback 1").await;
@@ -223,7 +224,7 @@ async fn rollback_stops_waiting_for_a_copy_if_the_target_fails() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn rollback_does_not_wait_for_a_target_that_throttles() {
     let bed = with_copy().await;
     bed.delete_record(UNIT).await;

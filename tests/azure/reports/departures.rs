@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use berth_emulator::{Clock, Command};
+use berth_sim::{apply, simulated};
 
 use crate::bed::helpers::{A, B, units};
 use crate::bed::{AzureBed, HUBS, SCOPE, SECOND_DPS, SECOND_SCOPE};
@@ -17,7 +18,7 @@ async fn with_dead_hub(departed: u32) -> AzureBed {
     bed
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn departed_devices_are_followed_without_a_report() {
     let bed = with_dead_hub(150).await;
     let seconds = bed.soon(5, async || bed.are_at(&units(150), Some(B))).await;
@@ -26,7 +27,7 @@ async fn departed_devices_are_followed_without_a_report() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn outage_without_departures_costs_only_samples() {
     let bed = with_dead_hub(0).await;
     let before = bed.count_calls(READS);
@@ -36,7 +37,7 @@ async fn outage_without_departures_costs_only_samples() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn devices_that_leave_during_the_outage_are_followed() {
     let bed = with_dead_hub(100).await;
     bed.soon(5, async || bed.are_at(&units(100), Some(B))).await;
@@ -46,7 +47,7 @@ async fn devices_that_leave_during_the_outage_are_followed() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn reads_during_an_outage_keep_no_later_report_out_of_the_backlog() {
     let bed = with_dead_hub(100).await;
     bed.soon(5, async || bed.are_at(&units(100), Some(B))).await;
@@ -58,7 +59,7 @@ async fn reads_during_an_outage_keep_no_later_report_out_of_the_backlog() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn outage_of_another_scope_stops_no_sample() {
     let bed = AzureBed::with_individuals(200).await;
     bed.add_second_scope().await;
@@ -73,7 +74,7 @@ async fn outage_of_another_scope_stops_no_sample() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn staged_members_are_followed() {
     let bed = AzureBed::with_individuals(100).await;
     let third = HUBS[2];
@@ -88,7 +89,7 @@ async fn staged_members_are_followed() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn staged_cut_over_can_be_cancelled_after_its_members_have_reached_the_target() {
     let bed = AzureBed::with_individuals(40).await;
     bed.berth(&format!("migrate create --from {A} --to {B} --cut-over")).await;
@@ -104,7 +105,7 @@ async fn staged_cut_over_can_be_cancelled_after_its_members_have_reached_the_tar
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn return_of_the_hub_abandons_no_device_that_has_left() {
     let bed = with_dead_hub(200).await;
     bed.soon(5, async || bed.count_calls(READS) > 20).await;
@@ -114,7 +115,7 @@ async fn return_of_the_hub_abandons_no_device_that_has_left() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn record_from_before_an_import_moves_no_device_of_a_dead_hub() {
     let bed = AzureBed::realistic().await;
     let carried = units(3);

@@ -5,10 +5,11 @@ use std::time::Duration;
 use berth_client::{
     Client, DpsAccess, LastKnownOptions, Options, ResolveError, Resolver, ResolverOptions, Source,
 };
+use berth_sim::{apply, simulated};
 
 use crate::bed::{AzureBed, HUBS, SCOPE, emulator};
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn dps_fallback_stays_within_its_grant() {
     let bed = AzureBed::real_time(emulator(), 1).await;
     bed.seed_and_assign("d-", HUBS[0], 2).await;
@@ -56,7 +57,7 @@ async fn dps_fallback_stays_within_its_grant() {
     assert!(matches!(&exhausted, ResolveError::Failed(error) if error.is_unavailable()), "{exhausted}");
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn dps_fallback_does_not_return_the_device_host() {
     let link = "hub-a.device.azure-devices.net";
     let bed = AzureBed::start(emulator().edit(|config| config.dps[0].hubs[0].host = link.to_owned())).await;

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use berth_emulator::{Assignment, Clock, Command};
 use berth_proto::v1::ReportFinding;
+use berth_sim::{apply, simulated};
 
 use crate::bed::helpers::{A, B, units};
 use crate::bed::{AzureBed, DPS, SCOPE};
@@ -40,7 +41,7 @@ fn calls_since(bed: &AzureBed, before: (u64, u64)) -> (u64, u64) {
     (reads - before.0, pages - before.1)
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn sweep_repairs_moved_members_from_its_pages() {
     let (bed, devices) = rested(150).await;
     bed.place_all(&devices, B).await;
@@ -51,7 +52,7 @@ async fn sweep_repairs_moved_members_from_its_pages() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn row_within_the_margin_for_clock_skew_keeps_its_single_read() {
     let (bed, devices) = with_group(3).await;
     bed.place_all(&devices, B).await;
@@ -62,7 +63,7 @@ async fn row_within_the_margin_for_clock_skew_keeps_its_single_read() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn old_row_does_not_undo_a_newer_reading() {
     let (bed, devices) = rested(1).await;
     bed.run(Command::QueryLag { hub: DPS.to_owned(), ms: 600_000 }).await;
@@ -76,7 +77,7 @@ async fn old_row_does_not_undo_a_newer_reading() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn old_row_does_not_undo_a_confirmation() {
     let (bed, devices) = rested(1).await;
     bed.place_all(&devices, B).await;
@@ -90,7 +91,7 @@ async fn old_row_does_not_undo_a_confirmation() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn sweep_reads_no_suspect_that_a_report_has_repaired() {
     // These rows are too new for a repair, and the sweep needs twenty seconds for their reads.
     let (bed, devices) = with_group(200).await;
@@ -110,7 +111,7 @@ async fn sweep_reads_no_suspect_that_a_report_has_repaired() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn backlog_starts_a_listing_that_is_no_sweep() {
     let (bed, devices) = rested(400).await;
     let sweep = bed.client.sweep().await.unwrap().sweep;
@@ -125,7 +126,7 @@ async fn backlog_starts_a_listing_that_is_no_sweep() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn fruitless_listing_delays_the_next_one() {
     let (bed, devices) = rested(240).await;
     bed.delete_identities(&devices, A).await;
@@ -140,7 +141,7 @@ async fn fruitless_listing_delays_the_next_one() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn pages_that_lag_for_an_hour_cost_fewer_calls_than_the_moves() {
     let (bed, devices) = rested(240).await;
     bed.run(Command::QueryLag { hub: DPS.to_owned(), ms: 3_600_000 }).await;
@@ -153,7 +154,7 @@ async fn pages_that_lag_for_an_hour_cost_fewer_calls_than_the_moves() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn enforced_scope_is_neither_listed_nor_repaired() {
     let (bed, devices) = rested(80).await;
     bed.berth(&format!("scope update {SCOPE} --repair enforce")).await;

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use berth_azure::{DeviceKey, IfMatch, dps};
 use berth_emulator::{Assignment, Clock, Command, Time};
+use berth_sim::{apply, simulated};
 
 use crate::bed::helpers::{A, B};
 use crate::bed::{AzureBed, DPS, SCOPE, ids};
@@ -108,14 +109,14 @@ async fn assert_followed(bed: AzureBed, moved: &[String], failed_max: usize) {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn lagging_pages_delay_the_listing_only_by_their_lag() {
     let (bed, devices) = imported(1, 3_000).await;
     bed.run(Command::QueryLag { hub: DPS.to_owned(), ms: 25_000 }).await;
     assert_followed(bed, &scattered(&devices, 1_500), 200).await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 #[ignore = "takes over a minute; `.ci/run soak` runs it"]
 async fn calls_to_deleted_devices_block_no_listing() {
     let (bed, devices) = imported(1, 3_000).await;
@@ -129,7 +130,7 @@ async fn calls_to_deleted_devices_block_no_listing() {
     assert_followed(bed, moved, 0).await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn group_that_has_changed_last_is_listed_first_and_alone() {
     let (bed, devices) = imported(10, 400).await;
     bed.place_all(&devices, B).await;
@@ -141,14 +142,14 @@ async fn group_that_has_changed_last_is_listed_first_and_alone() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 #[ignore = "takes over a minute; `.ci/run soak` runs it"]
 async fn one_of_ten_large_groups_is_followed() {
     let (bed, devices) = imported(10, 6_000).await;
     assert_followed(bed, &scattered(&devices, 3_000), 300).await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn lagging_pages_hide_no_departure_from_a_dead_hub() {
     let (bed, devices) = imported(1, 500).await;
     bed.run(Command::QueryLag { hub: DPS.to_owned(), ms: 1_800_000 }).await;
@@ -158,7 +159,7 @@ async fn lagging_pages_hide_no_departure_from_a_dead_hub() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn devices_that_leave_a_dead_hub_slowly_are_followed_from_pages() {
     let (bed, devices) = imported(1, 4_000).await;
     let before = dps_reads(&bed);

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use berth_emulator::Clock as _;
 use berth_proto::v1::{self, HubObservation, ReportFinding};
+use berth_sim::{apply, simulated};
 
 use crate::bed::helpers::{A, B};
 use crate::bed::{AzureBed, ids};
@@ -23,7 +24,7 @@ async fn report(bed: &AzureBed, id: &str, seen: HubObservation) -> ReportFinding
     bed.client.report(request).await.unwrap().finding()
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn reads_that_repair_a_mapping_exceed_the_burst() {
     let bed = with_spare_budget(25).await;
     let devices = Vec::from_iter(ids("unit-", 25));
@@ -38,7 +39,7 @@ async fn reads_that_repair_a_mapping_exceed_the_burst() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn sleeping_devices_get_one_burst_of_reads() {
     let bed = with_spare_budget(60).await;
     let before = bed.count_calls(READS);
@@ -51,7 +52,7 @@ async fn sleeping_devices_get_one_burst_of_reads() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn check_of_a_sleeping_device_does_not_delay_a_later_repair() {
     let bed = with_spare_budget(1).await;
     let before = bed.count_calls(READS);

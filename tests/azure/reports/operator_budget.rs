@@ -1,5 +1,6 @@
 //! An operator's command waits for Berth's budgets, instead of failing.
 
+use berth_sim::{apply, simulated};
 use berth_tests::process::eventually;
 
 use crate::bed::AzureBed;
@@ -31,7 +32,7 @@ async fn with_drift() -> AzureBed {
     bed
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn adoption_waits_for_budget() {
     let bed = with_drift().await;
     run_without_budget(&bed, &format!("reconcile resolve {UNIT} --adopt")).await;
@@ -39,7 +40,7 @@ async fn adoption_waits_for_budget() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn enforcement_waits_for_budget() {
     let bed = with_drift().await;
     run_without_budget(&bed, &format!("reconcile resolve {UNIT} --enforce")).await;
@@ -47,7 +48,7 @@ async fn enforcement_waits_for_budget() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn comparison_waits_for_budget() {
     let bed = AzureBed::with_individuals(1).await;
     let output = run_without_budget(&bed, &format!("reconcile device {UNIT}")).await;

@@ -1,18 +1,20 @@
 //! Tests single lookups that read through to Azure under default settings, and their answers when Azure is unavailable.
 
+use berth_sim::{apply, simulated};
+
 use crate::bed::helpers::A;
 use crate::bed::{AzureBed, DPS, SCOPE, emulator, fail};
 
 const ID: &str = "unit-000000";
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn lookup_finds_a_device_that_has_just_registered() {
     let bed = AzureBed::start(emulator()).await;
     bed.seed("unit-", A, 1).await;
     assert!(bed.berth(&format!("lookup {ID}")).await.contains(A));
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn scope_without_a_credential_is_skipped() {
     let bed = AzureBed::start(emulator()).await;
     bed.berth(&format!("scope create bare --service-host {DPS}")).await;
@@ -20,7 +22,7 @@ async fn scope_without_a_credential_is_skipped() {
     assert!(error.is_not_found(), "{error}");
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn refused_credential_is_an_outage_that_names_the_way_out() {
     let bed = AzureBed::start(emulator()).await;
     bed.run(fail("dps.registration.get", 401, None, 100)).await;
@@ -29,7 +31,7 @@ async fn refused_credential_is_an_outage_that_names_the_way_out() {
     assert!(error.is_unavailable() && error.to_string().contains(&advice), "{error}");
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn lookup_command_prints_the_doubt_about_a_stored_status() {
     let bed = AzureBed::start(emulator()).await;
     bed.run(fail("dps.registration.get", 503, None, 100)).await;

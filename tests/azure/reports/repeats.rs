@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use berth_emulator::{Clock, Command};
 use berth_proto::v1::{self, MappingStatus, NegativeKind, ReportFinding};
+use berth_sim::{apply, simulated};
 
 use crate::bed::helpers::{A, B, units};
 use crate::bed::{AzureBed, DPS, HUBS, ids};
@@ -24,7 +25,7 @@ async fn next_change(bed: &AzureBed, before: &v1::Mapping) -> (v1::Mapping, f64)
     (mapping, minutes * 60.0)
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn event_within_the_lag_of_a_move_ends_at_the_new_hub() {
     let bed = AzureBed::with_individuals(1).await;
     bed.run(Command::Lie { service: DPS.to_owned(), ms: 4_000 }).await;
@@ -36,7 +37,7 @@ async fn event_within_the_lag_of_a_move_ends_at_the_new_hub() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn single_report_within_the_lag_of_a_move_ends_at_the_new_hub() {
     let bed = AzureBed::with_individuals(1).await;
     bed.run(Command::Lie { service: DPS.to_owned(), ms: 4_000 }).await;
@@ -59,7 +60,7 @@ async fn with_registering_device(time: Duration) -> AzureBed {
     bed
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn event_during_a_registration_keeps_the_status_until_the_device_has_moved() {
     let bed = with_registering_device(Duration::from_secs(20)).await;
     let before = bed.mapping(ID).await;
@@ -69,7 +70,7 @@ async fn event_during_a_registration_keeps_the_status_until_the_device_has_moved
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn repeats_of_an_endless_registration_end() {
     let bed = with_registering_device(Duration::from_hours(1)).await;
     bed.hint(ID).await;
@@ -79,7 +80,7 @@ async fn repeats_of_an_endless_registration_end() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn one_event_retires_a_device_with_two_readings() {
     let bed = with_deleted_device().await;
     let before = bed.mapping(ID).await;
@@ -105,7 +106,7 @@ async fn one_event_retires_a_device_with_two_readings() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn retirement_waits_for_a_second_reading_that_succeeds() {
     let bed = with_deleted_device().await;
     let before = bed.mapping(ID).await;
@@ -118,7 +119,7 @@ async fn retirement_waits_for_a_second_reading_that_succeeds() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn burst_of_events_beyond_the_budget_of_a_registry_retires_every_device() {
     let bed = AzureBed::with_individuals(20).await;
     let all = Vec::from_iter(ids("unit-", 20));
@@ -136,7 +137,7 @@ async fn burst_of_events_beyond_the_budget_of_a_registry_retires_every_device() 
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn event_that_meets_a_report_in_flight_retires_the_device() {
     let bed = with_deleted_device().await;
     bed.run(Command::Latency { operation: "hub.identity.get".to_owned(), ms: 2_000 }).await;
@@ -153,7 +154,7 @@ async fn event_that_meets_a_report_in_flight_retires_the_device() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn command_waits_for_the_retirement() {
     let bed = with_deleted_device().await;
     let (code, output) = bed.try_berth(&format!("reconcile device {ID}")).await;
@@ -161,7 +162,7 @@ async fn command_waits_for_the_retirement() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn sweep_counts_its_retirements_and_reads_each_registry_once() {
     let bed = AzureBed::with_individuals(20).await;
     // A check that finds the registry's budget spent reads DPS again.
@@ -178,7 +179,7 @@ async fn sweep_counts_its_retirements_and_reads_each_registry_once() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn move_instructs_no_deleted_member_before_its_retirement() {
     let bed = with_deleted_device().await;
     bed.berth(&format!("migrate create {ID} --to {B} --automatic")).await;
@@ -202,7 +203,7 @@ async fn with_deleted_and_moved(deleted: u32) -> (AzureBed, Vec<String>, Vec<Str
     (bed, deleted, moved)
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn repeats_of_many_deletions_leave_the_budget_to_apps() {
     let (bed, deleted, moved) = with_deleted_and_moved(200).await;
     let hold = bed.clock.hold();
@@ -223,7 +224,7 @@ async fn repeats_of_many_deletions_leave_the_budget_to_apps() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn second_readings_leave_the_leftover_budget_to_refused_reports() {
     let (bed, deleted, moved) = with_deleted_and_moved(80).await;
     for id in &deleted {
@@ -242,7 +243,7 @@ async fn second_readings_leave_the_leftover_budget_to_refused_reports() {
     assert!(bed.are_at(&moved, Some(B)));
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn second_readings_of_decommissioned_devices_leave_the_budget_to_moved_ones() {
     let (bed, deleted, moved) = with_deleted_and_moved(24).await;
     for id in &deleted {

@@ -2,6 +2,7 @@
 
 use berth_emulator::Command;
 use berth_proto::v1::{self, MigrationPhase, ReportFinding};
+use berth_sim::{apply, simulated};
 
 use crate::bed::helpers::{A, B};
 use crate::bed::{AzureBed, fail};
@@ -19,7 +20,7 @@ async fn with_deleted_identity() -> AzureBed {
     bed
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn retired_device_costs_no_second_check_and_an_identity_revives_it() {
     let bed = with_deleted_identity().await;
     bed.finish_sweep().await;
@@ -31,7 +32,7 @@ async fn retired_device_costs_no_second_check_and_an_identity_revives_it() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn handover_does_not_wait_for_a_retired_device() {
     let by_hub = format!("--from {A}");
     for (is_swept, selection) in
@@ -55,7 +56,7 @@ async fn handover_does_not_wait_for_a_retired_device() {
     }
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn failures_of_a_hub_retire_no_device() {
     let bed = AzureBed::with_individuals(1).await;
     for code in [401_002, 403_002, 404_010, 500_001, 503_001] {
@@ -67,7 +68,7 @@ async fn failures_of_a_hub_retire_no_device() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn empty_listing_retires_no_device() {
     let bed = AzureBed::with_individuals(1).await;
     bed.run(fail("hub.query", 200, Some("[]"), 100)).await;
@@ -76,7 +77,7 @@ async fn empty_listing_retires_no_device() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn lagging_query_retires_no_device() {
     let bed = AzureBed::with_individuals(1).await;
     bed.run(Command::QueryLag { hub: B.to_owned(), ms: 1_800_000 }).await;
@@ -88,7 +89,7 @@ async fn lagging_query_retires_no_device() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn offline_hub_retires_no_device() {
     let bed = with_deleted_identity().await;
     bed.berth(&format!("hub offline {A}")).await;
@@ -97,7 +98,7 @@ async fn offline_hub_retires_no_device() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn device_that_an_operator_expects_keeps_its_hub() {
     let bed = AzureBed::realistic().await;
     bed.assign("unit-", A, 1).await;
@@ -106,7 +107,7 @@ async fn device_that_an_operator_expects_keeps_its_hub() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn device_that_moves_during_its_check_is_not_retired() {
     let bed = AzureBed::with_individuals(1).await;
     bed.run(Command::Latency { operation: "hub.identity.get".to_owned(), ms: 2_000 }).await;

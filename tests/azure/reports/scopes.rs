@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use berth_emulator::{Clock, Command};
 use berth_proto::v1::{DriftClass, ListDriftRequest, ReportFinding};
+use berth_sim::{apply, simulated};
 
 use crate::bed::helpers::{A, B, fleet_size};
 use crate::bed::{AzureBed, HUBS, SCOPE, SECOND_DPS, SECOND_SCOPE, ids};
@@ -37,7 +38,7 @@ async fn address(bed: &AzureBed) -> [String; 3] {
     [mapping.scope, mapping.registration_id, mapping.hub]
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn first_load_takes_the_newest_registration() {
     let count = (fleet_size() / 20).min(300);
     let bed = AzureBed::with_unknown_group(count).await;
@@ -54,7 +55,7 @@ async fn first_load_takes_the_newest_registration() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn first_load_ignores_an_older_registration() {
     let bed = AzureBed::realistic().await;
     bed.add_second_scope().await;
@@ -66,7 +67,7 @@ async fn first_load_ignores_an_older_registration() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn working_device_changes_its_scope_only_by_adoption_and_returns_by_undo() {
     for hub in [A, B] {
         let bed = with_promoted_device(hub).await;
@@ -89,7 +90,7 @@ async fn working_device_changes_its_scope_only_by_adoption_and_returns_by_undo()
     }
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn device_without_its_old_identity_follows_the_other_scope() {
     let bed = with_promoted_device(B).await;
     bed.delete_identities(&[ID.to_owned()], A).await;
@@ -98,7 +99,7 @@ async fn device_without_its_old_identity_follows_the_other_scope() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn record_without_an_identity_is_no_drift_until_the_device_registers_again() {
     let bed = with_promoted_device(B).await;
     bed.delete_identities(&[ID.to_owned()], B).await;
@@ -116,7 +117,7 @@ async fn record_without_an_identity_is_no_drift_until_the_device_registers_again
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn hub_that_cannot_be_read_loses_no_device_to_another_scope() {
     for code in [401_002, 404_010, 503_001] {
         let bed = with_promoted_device(B).await;
@@ -128,7 +129,7 @@ async fn hub_that_cannot_be_read_loses_no_device_to_another_scope() {
     }
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn sweep_gives_an_imported_device_its_scope() {
     let individual = AzureBed::realistic().await;
     individual.seed("unit-", A, 1).await;
@@ -140,7 +141,7 @@ async fn sweep_gives_an_imported_device_its_scope() {
     }
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn report_finds_a_device_that_has_no_scope() {
     let bed = AzureBed::realistic().await;
     bed.assign_in("", "unit-", A, 1).await;
@@ -151,7 +152,7 @@ async fn report_finds_a_device_that_has_no_scope() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn report_shows_the_drift_of_a_staged_member_that_has_no_scope() {
     let bed = AzureBed::realistic().await;
     bed.assign_in("", "unit-", A, 1).await;
@@ -163,7 +164,7 @@ async fn report_shows_the_drift_of_a_staged_member_that_has_no_scope() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn adoption_takes_a_registration_id_from_another_mapping() {
     let bed = AzureBed::realistic().await;
     bed.berth(&format!("device assign old --hub {A} --scope {SCOPE} --registration-id {ID}")).await;
@@ -192,7 +193,7 @@ async fn with_old_test_registration() -> AzureBed {
     bed
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn old_registration_takes_no_retired_device() {
     let bed = with_old_test_registration().await;
     assert_eq!(address(&bed).await, [SCOPE, ID, A]);
@@ -201,7 +202,7 @@ async fn old_registration_takes_no_retired_device() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn connection_at_the_hub_of_an_old_registration_is_drift() {
     let bed = with_old_test_registration().await;
     bed.connect(ID, B).await;
@@ -212,7 +213,7 @@ async fn connection_at_the_hub_of_an_old_registration_is_drift() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn sweep_finds_the_first_registration_of_a_sleeper_without_a_scope() {
     let bed = AzureBed::with_individuals(1).await;
     bed.delete_identities(&[ID.to_owned()], A).await;
@@ -230,7 +231,7 @@ async fn sweep_finds_the_first_registration_of_a_sleeper_without_a_scope() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn event_finds_a_move_to_another_scope_that_leaves_the_old_identity() {
     let bed = AzureBed::with_individuals(1).await;
     bed.add_second_scope().await;
@@ -242,7 +243,7 @@ async fn event_finds_a_move_to_another_scope_that_leaves_the_old_identity() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn silent_scope_fails_no_event() {
     let bed = AzureBed::with_individuals(1).await;
     bed.add_second_scope().await;

@@ -6,6 +6,7 @@ use berth_azure::hub::DeviceStatus;
 use berth_emulator::{Clock, Command};
 use berth_proto::v1;
 use berth_proto::v1::{ReportFinding, SweepState};
+use berth_sim::{apply, simulated};
 use berth_tests::process::eventually;
 
 use crate::app::Answer;
@@ -122,7 +123,7 @@ impl AzureBed {
     }
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn moved_device_is_followed_while_another_stamp_floods_its_scope() {
     let bed = AzureBed::with_healthy_stamp(true).await;
     bed.assign("moved-", HEALTHY, 3).await;
@@ -136,7 +137,7 @@ async fn moved_device_is_followed_while_another_stamp_floods_its_scope() {
     }
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn deletion_is_confirmed_while_a_stamp_floods_another_scope() {
     let bed = AzureBed::with_healthy_stamp(false).await;
     bed.assign_in(SECOND_SCOPE, "gone-", HEALTHY, 1).await;
@@ -149,7 +150,7 @@ async fn deletion_is_confirmed_while_a_stamp_floods_another_scope() {
     assert_eq!(response.finding(), ReportFinding::Negative, "{response:?}");
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn moved_device_is_followed_during_a_flood_of_events() {
     let bed = AzureBed::with_healthy_stamp(true).await;
     bed.assign("moved-", HEALTHY, 1).await;
@@ -164,7 +165,7 @@ async fn moved_device_is_followed_during_a_flood_of_events() {
     assert_eq!(response.finding(), ReportFinding::Changed, "{response:?}");
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn sweep_gives_up_on_a_dps_that_is_down() {
     let bed = AzureBed::with_healthy_stamp(false).await;
     bed.seed_and_assign("known-", A, 10).await;
@@ -182,7 +183,7 @@ async fn sweep_gives_up_on_a_dps_that_is_down() {
     assert_eq!(bed.drifted_ids().await, ["alien", "gone-000000"]);
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn leader_sweeps_a_hub_that_was_given_up_when_it_returns() {
     let bed = AzureBed::with_individuals(2).await.scheduled().await;
     bed.set_identities(&["unit-000000".to_owned()], DeviceStatus::Disabled).await;
@@ -194,7 +195,7 @@ async fn leader_sweeps_a_hub_that_was_given_up_when_it_returns() {
     bed.within(15, async || bed.mapping("unit-000000").await.status() == v1::MappingStatus::Disabled).await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn leader_sweeps_the_hubs_when_a_scope_that_was_given_up_returns() {
     let bed = AzureBed::with_individuals(2).await.scheduled().await;
     bed.set_identities(&["unit-000000".to_owned()], DeviceStatus::Disabled).await;
@@ -205,7 +206,7 @@ async fn leader_sweeps_the_hubs_when_a_scope_that_was_given_up_returns() {
     bed.within(15, async || bed.mapping("unit-000000").await.status() == v1::MappingStatus::Disabled).await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn sweep_gives_up_on_a_hub_that_is_down() {
     let bed = AzureBed::with_healthy_stamp(false).await;
     bed.seed_and_assign("known-", A, 10).await;
@@ -220,7 +221,7 @@ async fn sweep_gives_up_on_a_hub_that_is_down() {
     assert!(bed.are_at(&Vec::from_iter(ids("known-", 10)), Some(A)));
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn sweep_gives_up_on_a_dps_that_hangs() {
     let bed = AzureBed::with_healthy_stamp(false).await;
     bed.hang_first_scope().await;
@@ -238,7 +239,7 @@ async fn sweep_gives_up_on_a_dps_that_hangs() {
     assert_eq!((sweep.state(), sweep.adopted), (SweepState::Incomplete, 3), "{sweep:?}");
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn sweep_waits_for_a_dps_that_has_answered_another_listing() {
     let bed = AzureBed::start(emulator()).await;
     bed.seed_and_assign("known-", A, 10).await;
@@ -248,7 +249,7 @@ async fn sweep_waits_for_a_dps_that_has_answered_another_listing() {
     assert_eq!(sweep.state(), SweepState::Completed, "{sweep:?}");
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn read_through_asks_a_hung_scope_last() {
     let bed = AzureBed::with_healthy_stamp(false).await;
     bed.hang_first_scope().await;
@@ -264,7 +265,7 @@ async fn read_through_asks_a_hung_scope_last() {
     assert!(bed.are_at(&["new-000001".to_owned()], Some(HEALTHY)));
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn sweep_retires_no_device_that_a_silent_scope_may_have() {
     let bed = AzureBed::with_two_swept_devices().await;
     let [moved, deleted] = ["unit-000000", "unit-000001"].map(str::to_owned);
@@ -298,7 +299,7 @@ async fn with_device_in_a_silent_scope() -> AzureBed {
     bed
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn operator_learns_which_hub_of_a_silent_scope_has_the_device() {
     let bed = with_device_in_a_silent_scope().await;
     for line in ["reconcile drift", "reconcile device unit-000000", "reconcile resolve unit-000000 --adopt"] {
@@ -307,13 +308,13 @@ async fn operator_learns_which_hub_of_a_silent_scope_has_the_device() {
     }
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn device_that_is_listed_in_a_silent_scope_gets_a_temporary_answer() {
     let bed = with_device_in_a_silent_scope().await;
     assert_eq!(bed.invoke_within("unit-000000", 20).await.answer(), Answer::Temporary);
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn sweep_retires_only_recorded_devices_while_a_scope_and_its_hub_are_silent() {
     let bed = AzureBed::with_two_swept_devices().await;
     let [unrecorded, recorded] = ["unit-000000", "unit-000001"].map(str::to_owned);
@@ -330,7 +331,7 @@ async fn sweep_retires_only_recorded_devices_while_a_scope_and_its_hub_are_silen
     assert_eq!(bed.drifted_ids().await, [unrecorded]);
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn sweep_retires_no_device_that_a_refusing_scope_may_have() {
     let bed = AzureBed::with_two_swept_devices().await;
     let moved = ["unit-000000".to_owned()];

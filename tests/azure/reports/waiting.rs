@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use berth_azure::hub::DeviceStatus;
 use berth_emulator::{Clock as _, Command};
+use berth_sim::{apply, simulated};
 
 use crate::app::{Answer, Operation};
 use crate::bed::helpers::{A, B};
@@ -11,7 +12,7 @@ use crate::bed::{AzureBed, ids};
 
 const ID: &str = "unit-000000";
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn sleeping_member_is_called_three_times() {
     let bed = AzureBed::with_individuals(1).await;
     bed.berth(&format!("migrate create --from {A} --to {B} --automatic")).await;
@@ -21,12 +22,12 @@ async fn sleeping_member_is_called_three_times() {
     assert_eq!((operation.answer(), operation.hub_calls), (Answer::Offline, 3));
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn late_evacuee_is_called_once() {
     call_late_evacuee("offline").await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn late_evacuee_is_not_awaited_although_its_check_fails() {
     call_late_evacuee("cordon").await;
 }
@@ -46,7 +47,7 @@ async fn call_late_evacuee(source_verb: &str) {
     }
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn early_call_does_not_block_a_new_device() {
     let bed = AzureBed::realistic().await;
     assert_eq!(bed.invoke_within(ID, 10).await.answer(), Answer::NotFound);
@@ -56,7 +57,7 @@ async fn early_call_does_not_block_a_new_device() {
     assert_eq!(bed.invoke_within(ID, 10).await.answer(), Answer::Success);
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn early_call_does_not_block_an_enabled_device() {
     let bed = AzureBed::with_individuals(1).await;
     bed.set_identities(&[ID.to_owned()], DeviceStatus::Disabled).await;
@@ -67,7 +68,7 @@ async fn early_call_does_not_block_an_enabled_device() {
     assert_eq!(bed.invoke_within(ID, 10).await.answer(), Answer::Success);
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn reports_that_wait_for_a_registry_spare_dps() {
     let bed = AzureBed::with_individuals(30).await;
     let devices = Vec::from_iter(ids("unit-", 30));

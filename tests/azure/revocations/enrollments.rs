@@ -4,12 +4,13 @@ use berth_azure::IfMatch;
 use berth_azure::hub::DeviceStatus;
 use berth_client::v1::MappingStatus;
 use berth_emulator::Command;
+use berth_sim::{apply, simulated};
 
 use super::{STOLEN, enroll, is_disabled};
 use crate::bed::helpers::{A, B, units};
 use crate::bed::{AzureBed, DPS, SCOPE, device, fail};
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn unregistered_device_is_closed() {
     for registration in [STOLEN, "sn-1"] {
         for scope in [String::new(), format!("--scope {SCOPE}")] {
@@ -24,7 +25,7 @@ async fn unregistered_device_is_closed() {
     }
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn unregistered_member_of_a_group_needs_its_scope() {
     let bed = AzureBed::realistic().await;
     bed.create_group().await;
@@ -39,7 +40,7 @@ async fn unregistered_member_of_a_group_needs_its_scope() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn device_without_dps_gets_no_enrollment() {
     let bed = AzureBed::realistic().await;
     bed.create_group().await;
@@ -51,7 +52,7 @@ async fn device_without_dps_gets_no_enrollment() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn device_that_nothing_would_admit_is_closed() {
     let bed = AzureBed::realistic().await;
     bed.berth(&format!("device assign {STOLEN} --hub {A}")).await;
@@ -59,7 +60,7 @@ async fn device_that_nothing_would_admit_is_closed() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn device_without_a_scope_stays_open_while_dps_is_down() {
     let bed = AzureBed::realistic().await;
     bed.seed("unit-", A, 1).await;
@@ -95,22 +96,22 @@ async fn replace_and_revoke(others: u32, deletes_old: bool) {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn replacement_of_a_deleted_enrollment_is_closed() {
     replace_and_revoke(1, true).await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn replacement_of_a_kept_enrollment_is_closed() {
     replace_and_revoke(1, false).await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn replacement_in_a_large_scope_is_closed() {
     replace_and_revoke(6_000, false).await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn large_scope_is_not_listed_again_without_a_sign() {
     let bed = with_first_unit(6_000).await;
     let pages = bed.count_calls("dps.enrollment.query");
@@ -119,7 +120,7 @@ async fn large_scope_is_not_listed_again_without_a_sign() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn spare_unit_that_has_not_registered_is_closed() {
     let bed = with_first_unit(1).await;
     enroll(&bed.dps, "sn-2", A).await;
@@ -128,7 +129,7 @@ async fn spare_unit_that_has_not_registered_is_closed() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn older_enrollment_is_closed_after_an_election() {
     let bed = with_first_unit(1).await;
     enroll(&bed.dps, "sn-2", B).await;
@@ -143,7 +144,7 @@ async fn older_enrollment_is_closed_after_an_election() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn replacement_from_a_group_is_closed() {
     let bed = with_first_unit(1).await;
     bed.create_group().await;
@@ -155,7 +156,7 @@ async fn replacement_from_a_group_is_closed() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn failed_listing_leaves_dps_open_and_closes_the_rest() {
     let bed = with_first_unit(1).await;
     bed.run(fail("dps.enrollment.query", 503, None, 1_000)).await;
@@ -168,7 +169,7 @@ async fn failed_listing_leaves_dps_open_and_closes_the_rest() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn device_id_that_cannot_be_a_registration_id_is_not_read_as_one() {
     let bed = AzureBed::realistic().await;
     bed.create_identities(&["meter_".to_owned()], A).await;
@@ -178,7 +179,7 @@ async fn device_id_that_cannot_be_a_registration_id_is_not_read_as_one() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn spare_unit_takes_the_id_over_as_the_manual_says() {
     let bed = with_first_unit(1).await;
     bed.revoke_with_code(0).await;

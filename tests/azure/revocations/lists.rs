@@ -2,6 +2,7 @@
 
 use std::io::{ErrorKind, Write};
 
+use berth_sim::{apply, simulated};
 use serde_json::Value;
 
 use super::STOLEN;
@@ -21,7 +22,7 @@ impl AzureBed {
     }
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn table_with_a_repeated_id_gives_one_result_for_each_place() {
     let bed = AzureBed::with_individuals(3).await;
     let list = bed.list_flag("site;deviceId\r\npier;unit-000000\r\npier;unit-000001\r\nyard;unit-000000\r\n");
@@ -32,7 +33,7 @@ async fn table_with_a_repeated_id_gives_one_result_for_each_place() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn all_unknown_ids_are_named() {
     let bed = AzureBed::with_individuals(1).await;
     let (code, output) = bed.revoke_ids(&format!("typo-1 {STOLEN} typo-2")).await;
@@ -41,7 +42,7 @@ async fn all_unknown_ids_are_named() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn devices_that_have_registered_since_the_last_sweep_are_found() {
     let bed = AzureBed::realistic().await;
     bed.berth(&format!("scope update {SCOPE} --read-through false")).await;
@@ -52,7 +53,7 @@ async fn devices_that_have_registered_since_the_last_sweep_are_found() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn id_that_dps_cannot_be_asked_about_is_not_unknown() {
     let bed = AzureBed::realistic().await;
     bed.seed("unit-", A, 1).await;
@@ -63,7 +64,7 @@ async fn id_that_dps_cannot_be_asked_about_is_not_unknown() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn id_is_unknown_in_a_fleet_that_reads_no_dps() {
     for flag in ["--service-host=", "--credential-ref="] {
         let bed = AzureBed::realistic().await;
@@ -73,7 +74,7 @@ async fn id_is_unknown_in_a_fleet_that_reads_no_dps() {
     }
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn empty_list_is_refused() {
     let bed = AzureBed::with_individuals(1).await;
     let (code, output) = bed.revoke_ids(&bed.list_flag("\n")).await;
@@ -81,7 +82,7 @@ async fn empty_list_is_refused() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn long_list_needs_a_yes_and_ends_within_the_quotas() {
     let bed = AzureBed::with_individuals(101).await;
     let list = bed.list_flag(&units(101).join("\n"));
@@ -96,7 +97,7 @@ async fn long_list_needs_a_yes_and_ends_within_the_quotas() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn throttled_write_is_repeated() {
     let bed = AzureBed::with_individuals(1).await;
     bed.run(fail("hub.identity.put", 429, None, 2)).await;
@@ -106,7 +107,7 @@ async fn throttled_write_is_repeated() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn endless_throttling_ends_the_command() {
     let bed = AzureBed::with_individuals(1).await;
     bed.run(fail("hub.identity.put", 429, None, 1_000)).await;
@@ -126,7 +127,7 @@ impl Write for ClosedPipe {
     }
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn closed_pipe_neither_stops_the_list_nor_hides_a_failure() {
     let bed = AzureBed::with_individuals(9).await;
     // The leader would try a device that has just registered twice.
@@ -135,8 +136,8 @@ async fn closed_pipe_neither_stops_the_list_nor_hides_a_failure() {
     let ids = units(9).join(" ");
     let line = format!("berth device revoke {ids} --reason stolen --endpoints {}", bed.node.endpoint());
     let words = Vec::from_iter(line.split(' ').map(str::to_owned));
-    let run = move || berth::run_with(words, Box::new(ClosedPipe), Box::new(std::io::sink()));
-    let command = tokio::task::spawn_blocking(run);
+    let command =
+        tokio::task::spawn_local(berth::run_async(words, Box::new(ClosedPipe), Box::new(std::io::sink())));
     bed.soon(10, async || command.is_finished()).await;
     assert_eq!((command.await.unwrap(), bed.count_enabled()), (1, 1));
     bed.stop().await;

@@ -1,10 +1,12 @@
 //! The dry run finds a hub credential that cannot revoke.
 
+use berth_sim::{apply, simulated};
+
 use super::STOLEN;
 use crate::bed::helpers::{A, units};
 use crate::bed::{AzureBed, fail};
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn dry_run_finds_a_missing_right() {
     let bed = AzureBed::with_individuals(1).await;
     bed.run(fail("hub.identity.delete", 401, None, 1_000)).await;
@@ -13,7 +15,7 @@ async fn dry_run_finds_a_missing_right() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn dry_run_tests_each_hub_once() {
     let bed = AzureBed::with_individuals(6).await;
     let (code, output) = bed.revoke_ids(&format!("{} --dry-run", units(6).join(" "))).await;
@@ -21,7 +23,7 @@ async fn dry_run_tests_each_hub_once() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn dry_run_spares_a_device_with_the_name_of_the_probe() {
     let bed = AzureBed::with_individuals(1).await;
     bed.create_identities(&["berth-doctor-probe".to_owned()], A).await;

@@ -2,6 +2,7 @@
 
 use berth_client::v1::MappingStatus;
 use berth_emulator::Command;
+use berth_sim::{apply, simulated};
 
 use super::{STOLEN, enroll, enroll_with, is_disabled};
 use crate::bed::helpers::{A, B, units};
@@ -35,7 +36,7 @@ impl AzureBed {
     }
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn only_the_scope_with_the_enrollment_is_written() {
     let bed = AzureBed::realistic().await;
     bed.add_second_scope().await;
@@ -48,7 +49,7 @@ async fn only_the_scope_with_the_enrollment_is_written() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn unused_enrollment_in_a_scope_with_the_same_hub_is_closed() {
     let bed = AzureBed::with_two_scopes().await;
     enroll(&bed.second_dps, STOLEN, A).await;
@@ -57,7 +58,7 @@ async fn unused_enrollment_in_a_scope_with_the_same_hub_is_closed() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn enrollment_with_the_same_keys_is_closed_in_any_scope() {
     let bed = AzureBed::with_two_scopes().await;
     bed.separate_second_scope().await;
@@ -68,7 +69,7 @@ async fn enrollment_with_the_same_keys_is_closed_in_any_scope() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn namesake_of_another_tenant_is_spared() {
     let bed = AzureBed::with_two_scopes().await;
     bed.separate_second_scope().await;
@@ -80,7 +81,7 @@ async fn namesake_of_another_tenant_is_spared() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn namesake_that_could_reach_the_hub_is_left_to_the_operator() {
     let bed = AzureBed::with_two_scopes().await;
     bed.seed_namesake(B).await;
@@ -90,7 +91,7 @@ async fn namesake_that_could_reach_the_hub_is_left_to_the_operator() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn outage_of_another_scope_is_only_a_warning() {
     let bed = AzureBed::with_two_scopes().await;
     bed.set_outage(SECOND_DPS, true).await;
@@ -99,7 +100,7 @@ async fn outage_of_another_scope_is_only_a_warning() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn namesake_in_a_scope_without_links_is_spared() {
     let bed = AzureBed::realistic().await;
     bed.berth(&format!("scope update {SCOPE} --linked-hub {B} --accept LINKS_REMOVED")).await;
@@ -126,7 +127,7 @@ async fn with_unscoped_unit() -> AzureBed {
     bed
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn further_enrollment_in_a_proven_scope_is_closed() {
     let bed = with_unscoped_unit().await;
     enroll(&bed.dps, STOLEN, B).await;
@@ -138,7 +139,7 @@ async fn further_enrollment_in_a_proven_scope_is_closed() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn proven_scope_is_stored_unless_the_run_is_dry() {
     let bed = with_unscoped_unit().await;
     bed.revoke_ids(&format!("{STOLEN} --dry-run")).await;
@@ -151,7 +152,7 @@ async fn proven_scope_is_stored_unless_the_run_is_dry() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn taken_registration_id_does_not_keep_the_mapping_enabled() {
     let bed = with_unscoped_unit().await;
     bed.berth(&format!("device assign other --hub {A} --scope {SCOPE} --registration-id sn-1")).await;
@@ -160,7 +161,7 @@ async fn taken_registration_id_does_not_keep_the_mapping_enabled() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn outage_of_a_swept_scope_is_only_a_warning_without_dps() {
     let bed = AzureBed::realistic().await;
     bed.create_group().await;
@@ -175,7 +176,7 @@ async fn outage_of_a_swept_scope_is_only_a_warning_without_dps() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn sweep_before_the_mapping_does_not_excuse_an_outage() {
     let bed = AzureBed::realistic().await;
     bed.finish_sweep().await;

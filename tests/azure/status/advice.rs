@@ -1,6 +1,7 @@
 //! Advice names the cause, and following it does no harm.
 
 use berth_emulator::{Behaviour, Command};
+use berth_sim::{apply, simulated};
 
 use crate::bed::AzureBed;
 use crate::bed::helpers::{A, B, units};
@@ -20,14 +21,14 @@ async fn assert_wrong_letter_case_gives_way(bed: AzureBed) {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn import_in_another_letter_case_gives_way_to_enrolled_devices() {
     let bed = AzureBed::realistic().await;
     bed.seed("unit-", A, 3).await;
     assert_wrong_letter_case_gives_way(bed).await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn import_in_another_letter_case_gives_way_to_members_of_a_group() {
     let bed = AzureBed::realistic().await;
     bed.create_group().await;
@@ -37,7 +38,7 @@ async fn import_in_another_letter_case_gives_way_to_members_of_a_group() {
     assert_wrong_letter_case_gives_way(bed).await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn check_names_the_other_letter_case_before_any_sweep() {
     let bed = AzureBed::realistic().await;
     bed.seed("unit-", A, 1).await;
@@ -49,7 +50,7 @@ async fn check_names_the_other_letter_case_before_any_sweep() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn rejected_nudge_shows_its_method_and_status() {
     let bed = AzureBed::with_individuals(1).await;
     bed.connect("unit-000000", A).await;

@@ -2,6 +2,7 @@
 
 use berth_emulator::Command;
 use berth_proto::v1;
+use berth_sim::{apply, simulated};
 
 use crate::bed::helpers::{A, B};
 use crate::bed::{AzureBed, fail};
@@ -30,7 +31,7 @@ async fn sweep_rows(bed: &AzureBed, status: &str) -> v1::Sweep {
     bed.await_sweep().await
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn refused_hub_is_named_until_a_sweep_reads_it() {
     let bed = with_refused_hubs().await;
     bed.run(Command::ClearFaults).await;
@@ -43,7 +44,7 @@ async fn refused_hub_is_named_until_a_sweep_reads_it() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn offline_hub_is_not_named() {
     let bed = with_refused_hubs().await;
     bed.berth(&format!("hub offline {B}")).await;
@@ -51,7 +52,7 @@ async fn offline_hub_is_not_named() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn hub_without_a_credential_is_not_named() {
     let bed = AzureBed::with_individuals(2).await.without_hub_credentials().await;
     bed.decommission("unit-000000", A).await;
@@ -60,7 +61,7 @@ async fn hub_without_a_credential_is_not_named() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn refused_check_is_named_although_the_listing_works() {
     let bed = AzureBed::with_individuals(2).await;
     bed.delete_identities(&["unit-000000".to_owned()], A).await;
@@ -71,7 +72,7 @@ async fn refused_check_is_named_although_the_listing_works() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn malformed_rows_are_counted() {
     let bed = AzureBed::with_individuals(1).await;
     sweep_rows(&bed, "paused").await;
@@ -79,7 +80,7 @@ async fn malformed_rows_are_counted() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn status_is_parsed_in_any_case() {
     let bed = AzureBed::with_individuals(1).await;
     let sweep = sweep_rows(&bed, "Enabled").await;
@@ -87,7 +88,7 @@ async fn status_is_parsed_in_any_case() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn plan_reads_the_keys_once_and_warns_of_a_refusal() {
     let bed = AzureBed::with_individuals(3).await;
     for (status, is_refusal) in [(403, true), (503, false)] {
@@ -100,7 +101,7 @@ async fn plan_reads_the_keys_once_and_warns_of_a_refusal() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn plan_of_a_group_reads_no_keys() {
     let bed = AzureBed::with_group(2).await;
     bed.berth(PLAN).await;

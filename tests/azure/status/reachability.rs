@@ -3,6 +3,7 @@
 use berth_azure::IfMatch;
 use berth_azure::hub::DeviceStatus;
 use berth_proto::v1;
+use berth_sim::{apply, simulated};
 use berth_tests::process::eventually;
 use serde_json::json;
 
@@ -27,7 +28,7 @@ pub(crate) async fn await_conditions(bed: &AzureBed, kind: &str, hubs: &[&str]) 
     is_shown.await.expect("the status has other conditions");
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn dead_hub_with_devices_has_a_condition_until_it_returns() {
     let bed = AzureBed::with_individuals(1).await;
     bed.set_outage(A, true).await;
@@ -41,7 +42,7 @@ async fn dead_hub_with_devices_has_a_condition_until_it_returns() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn hub_that_has_spent_its_messages_has_a_condition() {
     let bed = AzureBed::with_individuals(1).await;
     let metrics = json!([{ "name": "TotalMessages", "currentValue": 100, "maxValue": 100 }]);
@@ -53,7 +54,7 @@ async fn hub_that_has_spent_its_messages_has_a_condition() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn one_failed_call_is_no_outage() {
     let bed = AzureBed::with_individuals(1).await;
     bed.run(fail("hub.twin.get", 503, None, 1)).await;
@@ -61,7 +62,7 @@ async fn one_failed_call_is_no_outage() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn diagnosis_follows_the_life_of_a_device() {
     let bed = AzureBed::with_individuals(1).await;
     assert_diagnosis(&bed, "DISCONNECTED", A).await;
@@ -72,7 +73,7 @@ async fn diagnosis_follows_the_life_of_a_device() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn missing_device_without_dps_is_not_told_to_register() {
     let bed = AzureBed::realistic().await;
     bed.berth(&format!("device assign {ID} --hub {A} --create")).await;
@@ -80,7 +81,7 @@ async fn missing_device_without_dps_is_not_told_to_register() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn member_of_a_group_without_a_record_needs_no_enrollment() {
     let bed = AzureBed::realistic().await;
     bed.create_group().await;
@@ -91,7 +92,7 @@ async fn member_of_a_group_without_a_record_needs_no_enrollment() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn diagnosis_quotes_the_reason_of_a_revocation() {
     let bed = AzureBed::with_individuals(1).await;
     let mut identity = bed.hubs[A].identity(&device(ID)).await.unwrap();
@@ -102,7 +103,7 @@ async fn diagnosis_quotes_the_reason_of_a_revocation() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn diagnosis_names_the_other_hub_and_its_command_works() {
     let bed = AzureBed::with_individuals(1).await;
     bed.berth(&format!("device assign {ID} --hub {B} --mapping-only")).await;
@@ -112,7 +113,7 @@ async fn diagnosis_names_the_other_hub_and_its_command_works() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn diagnosis_names_the_blocker_of_a_member_that_has_had_no_check() {
     let bed = AzureBed::with_group(1_000).await;
     bed.set_outage(A, true).await;
@@ -126,7 +127,7 @@ async fn diagnosis_names_the_blocker_of_a_member_that_has_had_no_check() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn explanation_makes_no_azure_call() {
     let bed = AzureBed::with_individuals(1).await;
     let request = v1::ExplainDeviceRequest { device_id: ID.to_owned() };
@@ -136,7 +137,7 @@ async fn explanation_makes_no_azure_call() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn hub_in_a_failover_is_down() {
     for code in [401_001, 403_001, 404_012] {
         let bed =
@@ -150,7 +151,7 @@ async fn hub_in_a_failover_is_down() {
     }
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn emptied_hub_has_a_condition_while_dps_assigns_its_devices() {
     let bed = AzureBed::with_individuals(9).await;
     bed.delete_identities(&Vec::from_iter(ids("unit-", 5)), A).await;
@@ -166,7 +167,7 @@ async fn emptied_hub_has_a_condition_while_dps_assigns_its_devices() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn devices_without_enrollments_empty_no_hub() {
     let bed = AzureBed::with_individuals(9).await;
     bed.delete_identities(&Vec::from_iter(ids("unit-", 5)), A).await;
@@ -179,7 +180,7 @@ async fn devices_without_enrollments_empty_no_hub() {
     await_conditions(&bed, "HUB_EMPTIED", &[]).await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn failing_dps_has_a_condition_until_it_returns() {
     let bed = AzureBed::with_individuals(1).await;
     bed.set_outage(DPS, true).await;
@@ -195,7 +196,7 @@ async fn failing_dps_has_a_condition_until_it_returns() {
     assert_eq!(bed.count_calls("dps."), calls, "a healthy instance gets no probe");
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn refused_dps_key_has_a_condition() {
     let bed = AzureBed::with_individuals(1).await;
     bed.run(fail("dps", 401, None, 1_000)).await;
@@ -205,7 +206,7 @@ async fn refused_dps_key_has_a_condition() {
     assert!(bed.berth("status").await.contains("refuses Berth's credential"));
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn throttling_dps_has_no_condition() {
     let bed = AzureBed::with_individuals(1).await;
     bed.run(fail("dps", 429, None, 1_000)).await;

@@ -1,6 +1,7 @@
 //! A hub that refuses the nodes' credential has a condition.
 
 use berth_emulator::Command;
+use berth_sim::{apply, simulated};
 use serde_json::json;
 
 use super::reachability::{assert_diagnosis, await_conditions};
@@ -16,7 +17,7 @@ async fn assert_no_condition(bed: AzureBed) {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn refused_credential_has_a_condition_until_it_works() {
     let bed = AzureBed::with_individuals(1).await;
     bed.run(fail("hub", 401, None, 9_999)).await;
@@ -30,19 +31,19 @@ async fn refused_credential_has_a_condition_until_it_works() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn policy_without_twins_has_no_condition() {
     let bed = AzureBed::with_individuals(1).await;
     bed.run(fail("hub.twin.get", 401, None, 9_999)).await;
     assert_no_condition(bed).await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn hub_without_a_configured_credential_has_no_condition() {
     assert_no_condition(AzureBed::with_individuals(1).await.without_hub_credentials().await).await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn spent_messages_are_no_refused_credential() {
     let bed = AzureBed::with_individuals(1).await;
     let fault = json!({ "operation": "hub", "status": 403, "code": 403_002, "count": 9_999 });

@@ -1,5 +1,6 @@
 //! Retired devices fill a hub, and the printed command frees their seats.
 
+use berth_sim::{apply, simulated};
 use berth_tests::process::eventually;
 
 use crate::bed::helpers::{A, printed_commands, units};
@@ -32,7 +33,7 @@ async fn fix(bed: &AzureBed) -> String {
     found.await.expect("no count")
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn full_hub_names_its_retired_devices_and_their_removal() {
     let bed = full_hub(true).await;
     bed.pass_minutes(1, 5).await;
@@ -51,7 +52,7 @@ async fn full_hub_names_its_retired_devices_and_their_removal() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn emptied_hub_gets_no_advice_to_remove_devices() {
     let bed = full_hub(false).await;
     bed.pass_minutes(1, 5).await;
@@ -60,7 +61,7 @@ async fn emptied_hub_gets_no_advice_to_remove_devices() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn hub_that_may_be_emptied_gets_no_such_advice_while_dps_is_down() {
     let bed = full_hub(false).await;
     bed.set_outage(DPS, true).await;

@@ -1,6 +1,7 @@
 //! The status and the lists show what is wrong.
 
 use berth_emulator::Command;
+use berth_sim::{apply, simulated};
 use berth_tests::process::eventually;
 
 use crate::bed::AzureBed;
@@ -13,7 +14,7 @@ async fn status_with(bed: &AzureBed, text: &str) -> String {
     status.await.expect(text)
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn dead_hub_opens_the_status_and_is_marked_in_the_list() {
     let bed = AzureBed::with_individuals(1).await;
     bed.run(Command::Outage { service: A.to_owned(), out: true }).await;
@@ -28,7 +29,7 @@ async fn dead_hub_opens_the_status_and_is_marked_in_the_list() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn blocked_move_is_marked_and_its_members_have_not_arrived() {
     let bed = AzureBed::with_group(2).await;
     bed.berth(&format!("evacuate {A} --to {B} --reason test")).await;
@@ -44,7 +45,7 @@ async fn blocked_move_is_marked_and_its_members_have_not_arrived() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn empty_drift_list_is_no_result_until_the_leader_has_swept() {
     let bed = AzureBed::realistic().await;
     let (code, output) = bed.try_berth("reconcile drift --json").await;

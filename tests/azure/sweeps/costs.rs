@@ -6,12 +6,13 @@ use berth_azure::dps::{Attestation, IndividualEnrollment};
 use berth_azure::{IfMatch, Secret};
 use berth_emulator::Clock as _;
 use berth_proto::v1::MigrationPhase;
+use berth_sim::{apply, simulated};
 
 use crate::bed::helpers::{A, B};
 use crate::bed::{AzureBed, HUBS, ids};
 use crate::{KEY, OTHER_KEY};
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn copies_of_enrollments_in_a_second_scope_cost_few_calls() {
     let bed = AzureBed::realistic().await;
     bed.seed("unit-", A, 2_000).await;
@@ -61,21 +62,21 @@ async fn watch_old_stragglers(mode: &str) -> AzureBed {
     bed
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn old_stragglers_of_a_handover_cost_few_calls() {
     let bed = watch_old_stragglers("").await;
     assert_eq!(bed.mapping("unit-000007").await.hub, B);
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn old_stragglers_of_a_cut_over_cost_few_calls() {
     let bed = watch_old_stragglers("--cut-over").await;
     assert_eq!(bed.first_migration().await.unreachable, 199);
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn staged_move_of_a_group_that_excludes_the_target_costs_few_calls() {
     let bed = AzureBed::with_group(1_000).await;
     let mut group = bed.dps.group(&"meters".parse().unwrap()).await.unwrap();

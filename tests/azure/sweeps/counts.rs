@@ -2,6 +2,7 @@
 
 use berth_azure::IfMatch;
 use berth_proto::v1::{self, ReportFinding};
+use berth_sim::{apply, simulated};
 
 use crate::bed::helpers::{A, B, fleet_size, some};
 use crate::bed::{AzureBed, fail, ids};
@@ -10,7 +11,7 @@ fn count_sweeps(bed: &AzureBed) -> u64 {
     bed.count_calls("dps.group.query")
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn early_sweep_finds_a_group_that_has_moved() {
     let bed = AzureBed::with_unknown_group(fleet_size()).await.scheduled().await;
     let before = bed.count_calls("dps.");
@@ -26,7 +27,7 @@ async fn early_sweep_finds_a_group_that_has_moved() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn early_sweep_finds_the_new_members_of_a_group() {
     let bed = AzureBed::with_unknown_group(fleet_size()).await.scheduled().await;
     let before = bed.count_calls("dps.");
@@ -39,7 +40,7 @@ async fn early_sweep_finds_the_new_members_of_a_group() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn early_sweep_finds_individual_devices_that_have_moved() {
     let bed = AzureBed::with_individuals(fleet_size()).await.scheduled().await;
     bed.place_all(&some(400), B).await;
@@ -50,7 +51,7 @@ async fn early_sweep_finds_individual_devices_that_have_moved() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn early_sweep_finds_deleted_identities() {
     let bed = AzureBed::with_individuals(fleet_size()).await.scheduled().await;
     bed.delete_identities(&some(400), A).await;
@@ -61,7 +62,7 @@ async fn early_sweep_finds_deleted_identities() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn early_sweep_finds_new_devices() {
     let bed = AzureBed::with_individuals(fleet_size()).await.scheduled().await;
     bed.seed("new-", B, fleet_size() / 10).await;
@@ -70,7 +71,7 @@ async fn early_sweep_finds_new_devices() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn leftovers_start_no_early_sweep() {
     let bed = AzureBed::with_unknown_group(fleet_size()).await;
     bed.create_identities(&some(2_000), B).await;
@@ -82,7 +83,7 @@ async fn leftovers_start_no_early_sweep() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn count_that_is_always_wrong_starts_few_sweeps() {
     let bed = AzureBed::with_unknown_group(10).await.scheduled().await;
     bed.run(fail("hub.query", 200, Some(r#"[{"total": 99}]"#), 1_000_000)).await;
@@ -92,7 +93,7 @@ async fn count_that_is_always_wrong_starts_few_sweeps() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn second_sweep_reads_no_leftover() {
     let bed = AzureBed::with_unknown_group(fleet_size()).await;
     bed.create_identities(&Vec::from_iter(ids("unit-", fleet_size() * 11 / 20)), B).await;
@@ -104,7 +105,7 @@ async fn second_sweep_reads_no_leftover() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn sweep_completes_after_a_group_was_deleted() {
     let bed = AzureBed::with_unknown_group(200).await;
     bed.seed("other-", B, 10).await;
@@ -117,7 +118,7 @@ async fn sweep_completes_after_a_group_was_deleted() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn each_event_of_a_move_costs_one_call() {
     let bed = AzureBed::with_individuals(25).await;
     let devices = Vec::from_iter(ids("unit-", 25));
@@ -132,7 +133,7 @@ async fn each_event_of_a_move_costs_one_call() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn early_sweep_runs_beside_an_open_migration() {
     let bed = AzureBed::with_individuals(fleet_size()).await.scheduled().await;
     bed.berth(&format!("migrate create unit-000001 --to {B} --automatic")).await;
@@ -141,7 +142,7 @@ async fn early_sweep_runs_beside_an_open_migration() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn unmanaged_identities_delay_no_early_sweep() {
     let bed = AzureBed::with_individuals(100).await.scheduled().await;
     // Some appear between a listing and the count that follows it.

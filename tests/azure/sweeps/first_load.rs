@@ -12,6 +12,7 @@ use berth_client::v1;
 use berth_client::v1::{DriftClass, MappingStatus, SweepState};
 use berth_core::EvidenceSource;
 use berth_emulator::{Clock, Command};
+use berth_sim::{apply, simulated};
 use berth_tests::emulator::{Devices, EmulatorBuilder};
 
 use super::throttling;
@@ -138,14 +139,14 @@ async fn assert_cheap_load(bed: &AzureBed) {
     assert_eq!(bed.mapping(FIRST).await.hub, HUBS[0]);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated!)]
 async fn group_is_loaded_from_its_pages() {
     let bed = group(DEVICES).await;
     assert_cheap_load(&bed).await;
     bed.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated!)]
 async fn individual_enrollments_are_loaded_with_their_registration_ids() {
     let bed = individuals(DEVICES).await;
     assert_cheap_load(&bed).await;
@@ -154,7 +155,7 @@ async fn individual_enrollments_are_loaded_with_their_registration_ids() {
     bed.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated!)]
 async fn later_sweep_adds_new_devices_without_queries() {
     let bed = individuals(FEW).await;
     let (_, first_calls) = sweep(&bed).await;
@@ -164,7 +165,7 @@ async fn later_sweep_adds_new_devices_without_queries() {
     bed.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated!)]
 async fn dps_decides_about_a_device_on_two_hubs() {
     let bed = individuals(FEW).await;
     move_first(&bed, HUBS[1]).await;
@@ -176,7 +177,7 @@ async fn dps_decides_about_a_device_on_two_hubs() {
     bed.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated!)]
 async fn dps_decides_about_a_hub_that_the_enrollment_excludes() {
     let bed = individuals(FEW).await;
     let other = vec![HostName::new(HUBS[1]).unwrap()];
@@ -186,7 +187,7 @@ async fn dps_decides_about_a_hub_that_the_enrollment_excludes() {
     bed.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated!)]
 async fn dps_decides_if_a_linked_hub_is_down() {
     let bed = individuals(FEW).await;
     move_first(&bed, HUBS[1]).await;
@@ -198,7 +199,7 @@ async fn dps_decides_if_a_linked_hub_is_down() {
     bed.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated!)]
 async fn dps_decides_if_a_linked_hub_is_offline() {
     let bed = individuals(FEW).await;
     bed.berth(&format!("hub update {} --state offline", HUBS[1])).await;
@@ -207,7 +208,7 @@ async fn dps_decides_if_a_linked_hub_is_offline() {
     bed.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated!)]
 async fn dps_decides_if_a_hub_lists_a_malformed_row() {
     let bed = individuals(FEW).await;
     let Command::FailNext { mut fault } = fail("hub.query", 200, Some(r#"[{"status":"enabled"}]"#), 1) else {
@@ -220,7 +221,7 @@ async fn dps_decides_if_a_hub_lists_a_malformed_row() {
     bed.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated!)]
 async fn dps_decides_in_a_sweep_of_one_hub() {
     let bed = individuals(FEW).await;
     sweep_with(&bed, v1::StartSweepRequest { hub: HUBS[0].to_owned(), ..Default::default() }).await;
@@ -228,7 +229,7 @@ async fn dps_decides_in_a_sweep_of_one_hub() {
     bed.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated!)]
 async fn sweep_of_one_scope_loads_from_pages() {
     let bed = individuals(FEW).await;
     let (sweep, _) =
@@ -237,7 +238,7 @@ async fn sweep_of_one_scope_loads_from_pages() {
     bed.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated!)]
 async fn dps_decides_if_an_unlisted_scope_shares_the_hub() {
     let bed = individuals(FEW).await;
     let other = v1::DesiredScope {
@@ -254,7 +255,7 @@ async fn dps_decides_if_an_unlisted_scope_shares_the_hub() {
     bed.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated!)]
 async fn dps_decides_between_two_enrollments() {
     let bed = individuals(FEW).await;
     let id = RegistrationId::new(FIRST_ID).unwrap();
@@ -269,7 +270,7 @@ async fn dps_decides_between_two_enrollments() {
     bed.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated!)]
 async fn dps_decides_about_a_disabled_enrollment() {
     let bed = individuals(FEW).await;
     let disabled = Some(ProvisioningStatus::Disabled);
@@ -279,7 +280,7 @@ async fn dps_decides_about_a_disabled_enrollment() {
     bed.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated!)]
 async fn device_without_enrollment_is_an_orphan() {
     let bed = individuals(FEW).await;
     copy_identity(&bed, "alien", HUBS[0]).await;
@@ -288,7 +289,7 @@ async fn device_without_enrollment_is_an_orphan() {
     bed.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated!)]
 async fn revoked_device_is_loaded_as_disabled() {
     for bed in [individuals(FEW).await, group(FEW).await] {
         disable_first_identity(&bed, "stolen").await;
@@ -298,7 +299,7 @@ async fn revoked_device_is_loaded_as_disabled() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated!)]
 async fn disconnect_marker_is_no_revocation() {
     let bed = individuals(FEW).await;
     disable_first_identity(&bed, MOVE_MARKER).await;
@@ -307,7 +308,7 @@ async fn disconnect_marker_is_no_revocation() {
     bed.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated!)]
 async fn page_does_not_change_an_existing_mapping() {
     for bed in [individuals(FEW).await, group(FEW).await] {
         bed.clock.advance(Duration::from_secs(300));
@@ -318,7 +319,7 @@ async fn page_does_not_change_an_existing_mapping() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated!)]
 async fn taken_registration_id_does_not_slow_its_batch() {
     let bed = individuals(FEW).await;
     bed.berth(&format!(
@@ -332,7 +333,7 @@ async fn taken_registration_id_does_not_slow_its_batch() {
     bed.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated!)]
 async fn state_and_limit_of_a_hub_do_not_slow_the_load() {
     let bed = individuals(FEW).await;
     bed.berth(&format!("hub update {} --state draining --soft 5 --hard 5", HUBS[0])).await;
@@ -341,7 +342,7 @@ async fn state_and_limit_of_a_hub_do_not_slow_the_load() {
     bed.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated!)]
 async fn next_sweep_corrects_a_move_that_the_pages_missed() {
     let bed = individuals(FEW).await;
     let lag = Duration::from_secs(1_800);

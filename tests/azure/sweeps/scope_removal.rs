@@ -1,6 +1,7 @@
 //! An operator can take the scope from a device without DPS that an import has given one.
 
 use berth_azure::{IfMatch, dps};
+use berth_sim::{apply, simulated};
 
 use crate::bed::helpers::{A, B, printed_commands};
 use crate::bed::{AzureBed, SCOPE, ids};
@@ -17,7 +18,7 @@ async fn import_till(bed: &AzureBed) {
     assert_eq!(bed.mapping(TILL).await.scope, SCOPE);
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn adoption_removes_the_scope_and_undo_restores_it() {
     let bed = AzureBed::with_individuals(2).await;
     import_till(&bed).await;
@@ -31,7 +32,7 @@ async fn adoption_removes_the_scope_and_undo_restores_it() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn scope_with_a_group_needs_the_device_id() {
     let bed = AzureBed::with_group(2).await;
     import_till(&bed).await;
@@ -42,7 +43,7 @@ async fn scope_with_a_group_needs_the_device_id() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn device_that_has_since_been_enrolled_keeps_its_scope() {
     let bed = AzureBed::with_individuals(2).await;
     import_till(&bed).await;
@@ -54,7 +55,7 @@ async fn device_that_has_since_been_enrolled_keeps_its_scope() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn handover_follows_a_device_that_does_not_use_its_enrollment() {
     let bed = AzureBed::with_individuals(1).await;
     let devices = Vec::from_iter(ids("unit-", 1));

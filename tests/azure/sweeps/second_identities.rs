@@ -3,6 +3,7 @@
 use berth_azure::IfMatch;
 use berth_azure::hub::DeviceStatus;
 use berth_proto::v1::{self, DriftClass};
+use berth_sim::{apply, simulated};
 
 use crate::app::Answer;
 use crate::bed::helpers::{A, B, printed_commands};
@@ -16,7 +17,7 @@ async fn drift_after_sweep(bed: &AzureBed) -> Vec<DriftClass> {
     drifts.iter().map(v1::DriftRecord::class).collect()
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn rollback_does_not_hide_the_copy_of_a_revoked_device() {
     let bed = AzureBed::realistic().await;
     bed.create_group().await;
@@ -42,7 +43,7 @@ async fn rollback_does_not_hide_the_copy_of_a_revoked_device() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn connected_identity_is_no_duplicate() {
     let bed = AzureBed::with_individuals(1).await;
     bed.create_identities(&[ID.to_owned()], B).await;
@@ -62,7 +63,7 @@ async fn connected_identity_is_no_duplicate() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn check_of_a_device_keeps_its_connected_identity_listed() {
     let bed = AzureBed::with_individuals(1).await;
     bed.create_identities(&[ID.to_owned()], B).await;
@@ -78,7 +79,7 @@ async fn check_of_a_device_keeps_its_connected_identity_listed() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn connected_identity_cannot_be_enforced() {
     let bed = AzureBed::with_individuals(1).await;
     bed.create_identities(&[ID.to_owned()], B).await;
@@ -93,7 +94,7 @@ async fn connected_identity_cannot_be_enforced() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn revocation_makes_a_connected_identity_a_duplicate_without_a_read() {
     let bed = AzureBed::with_individuals(1).await;
     bed.create_identities(&[ID.to_owned()], B).await;
@@ -118,7 +119,7 @@ async fn with_carried_device() -> AzureBed {
     bed
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn carried_device_is_neither_retired_nor_denied() {
     let bed = with_carried_device().await;
     assert_eq!(drift_after_sweep(&bed).await, [DriftClass::Pending]);
@@ -130,7 +131,7 @@ async fn carried_device_is_neither_retired_nor_denied() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn advice_for_a_carried_and_retired_device_makes_it_reachable() {
     let bed = with_carried_device().await;
     // The device has a record, so it is retired while its new hub is down.
@@ -150,7 +151,7 @@ async fn advice_for_a_carried_and_retired_device_makes_it_reachable() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn carried_device_is_retired_after_its_last_identity_is_deleted() {
     let bed = with_carried_device().await;
     bed.finish_sweep().await;
@@ -161,7 +162,7 @@ async fn carried_device_is_retired_after_its_last_identity_is_deleted() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn later_sweep_notices_that_a_duplicate_is_in_use() {
     let bed = AzureBed::with_individuals(1).await;
     bed.create_identities(&[ID.to_owned()], B).await;

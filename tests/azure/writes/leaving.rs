@@ -2,6 +2,7 @@
 
 use berth_emulator::Command;
 use berth_proto::v1::{FollowRequest, MigrationPhase, OperationKind};
+use berth_sim::{apply, simulated};
 
 use super::{ID, hub_for, request};
 use crate::bed::helpers::{A, B, units};
@@ -18,7 +19,7 @@ async fn redirected(flags: &str) -> AzureBed {
     bed
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn message_to_a_redirected_sleeper_is_refused() {
     let bed = redirected("").await;
     let problem = hub_for(&bed, request(OperationKind::Message)).await.unwrap_err();
@@ -28,7 +29,7 @@ async fn message_to_a_redirected_sleeper_is_refused() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn other_operations_cost_no_twin_read() {
     let bed = redirected("").await;
     let reads = bed.count_calls("hub.twin.get");
@@ -39,7 +40,7 @@ async fn other_operations_cost_no_twin_read() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn each_message_needs_a_connection() {
     let bed = redirected("").await;
     bed.connect(ID, A).await;
@@ -49,7 +50,7 @@ async fn each_message_needs_a_connection() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn missing_twin_lets_a_message_pass_unless_a_disconnect_could_hide_it() {
     for (nudge, passes) in [("", true), ("--disconnect 60s", false)] {
         let bed = redirected(nudge).await;
@@ -61,7 +62,7 @@ async fn missing_twin_lets_a_message_pass_unless_a_disconnect_could_hide_it() {
     }
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn accepting_queued_messages_ends_the_error() {
     let bed = redirected("--accept QUEUED_MESSAGES").await;
     assert_eq!(hub_for(&bed, request(OperationKind::Message)).await.unwrap(), A);
@@ -80,7 +81,7 @@ async fn send_to_all(bed: &AzureBed, ledger: &Ledger, devices: &[String]) -> usi
     held
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn sleepy_fleet_loses_no_message_once_its_senders_pause() {
     let devices = units(9);
     let bed = AzureBed::with_individuals(9).await;

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use berth_emulator::{Clock as _, Command};
 use berth_proto::v1::Doubt;
+use berth_sim::{apply, simulated};
 
 use super::{ID, doubt, write_hub};
 use crate::bed::helpers::{A, B, units};
@@ -37,7 +38,7 @@ async fn with_two_identities() -> AzureBed {
     bed
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn mark_outlasts_an_election_and_the_own_record() {
     let bed = marked().await.restart().await;
     let problem = write_hub(&bed).await.unwrap_err();
@@ -47,7 +48,7 @@ async fn mark_outlasts_an_election_and_the_own_record() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn dismissal_works_after_an_election() {
     let bed = marked().await.restart().await;
     bed.berth(&format!("reconcile resolve {ID} --dismiss")).await;
@@ -55,7 +56,7 @@ async fn dismissal_works_after_an_election() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn adoption_works_after_an_election() {
     let bed = marked().await.restart().await;
     doubt(&bed).await;
@@ -65,7 +66,7 @@ async fn adoption_works_after_an_election() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn later_activity_ends_a_mark_for_good() {
     let bed = marked().await;
     bed.connect(ID, A).await;
@@ -76,7 +77,7 @@ async fn later_activity_ends_a_mark_for_good() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn newer_own_record_ends_a_mark() {
     let bed = marked().await;
     bed.place_all(&units(1), A).await;
@@ -85,7 +86,7 @@ async fn newer_own_record_ends_a_mark() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn sweep_ends_a_mark_after_the_other_identity_is_deleted() {
     let bed = marked().await.restart().await;
     bed.delete_identities(&units(1), B).await;
@@ -94,7 +95,7 @@ async fn sweep_ends_a_mark_after_the_other_identity_is_deleted() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn idle_copy_sets_no_mark() {
     let bed = with_two_identities().await;
     bed.finish_sweep().await;
@@ -103,7 +104,7 @@ async fn idle_copy_sets_no_mark() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn event_marks_a_device_whose_leftover_still_shows_its_connection() {
     let bed = with_two_identities().await;
     bed.connect(ID, A).await;
@@ -114,7 +115,7 @@ async fn event_marks_a_device_whose_leftover_still_shows_its_connection() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn lasting_connection_ends_the_mark_of_a_shared_id() {
     let bed = with_two_identities().await;
     bed.connect(ID, A).await;
@@ -126,7 +127,7 @@ async fn lasting_connection_ends_the_mark_of_a_shared_id() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn sleeper_that_was_carried_to_its_mapped_hub_gets_no_mark() {
     let bed = AzureBed::with_individuals(1).await;
     bed.connect(ID, A).await;
@@ -140,7 +141,7 @@ async fn sleeper_that_was_carried_to_its_mapped_hub_gets_no_mark() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn sweep_marks_a_device_that_was_carried_away_from_its_record() {
     let bed = AzureBed::with_individuals(1).await;
     bed.clock.advance(Duration::from_secs(5));
@@ -152,7 +153,7 @@ async fn sweep_marks_a_device_that_was_carried_away_from_its_record() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn record_alone_sets_no_mark_without_hub_credentials() {
     let bed = registered_elsewhere().await.without_hub_credentials().await;
     bed.finish_sweep().await;
@@ -160,7 +161,7 @@ async fn record_alone_sets_no_mark_without_hub_credentials() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn dismissed_sighting_counts_again_only_after_new_activity() {
     let bed = marked().await;
     bed.berth(&format!("reconcile resolve {ID} --dismiss")).await;
@@ -173,7 +174,7 @@ async fn dismissed_sighting_counts_again_only_after_new_activity() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn mark_outlasts_a_cut_over_and_its_rollback() {
     let bed = with_two_identities().await;
     bed.connect(ID, B).await;
@@ -204,7 +205,7 @@ async fn roll_back(bed: &AzureBed, mode: &str) {
     assert!(bed.are_at(&units(1), Some(A)));
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn other_scope_that_is_found_in_a_cut_over_holds_writes_after_the_rollback() {
     for mode in ["--follow", "--now"] {
         let bed = registered_elsewhere().await;
@@ -216,7 +217,7 @@ async fn other_scope_that_is_found_in_a_cut_over_holds_writes_after_the_rollback
     }
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn sweep_marks_a_sleeper_that_had_changed_its_scope_before_a_rollback() {
     let bed = registered_elsewhere().await;
     cut_over(&bed).await;

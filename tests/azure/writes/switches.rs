@@ -9,6 +9,7 @@ use berth_proto::v1::{
     ApplyRequest, DesiredScope, DesiredTopology, Doubt, FollowRequest, GetRequest, HubObservation,
     MigrationPhase, OperationKind, get_request,
 };
+use berth_sim::{apply, simulated};
 
 use super::{ID, doubt, follow, hub_for, request, write_hub};
 use crate::bed::helpers::{A, B, units};
@@ -43,7 +44,7 @@ fn resolver(bed: &AzureBed) -> Resolver {
     Resolver::new(bed.client.clone(), ResolverOptions::default()).unwrap()
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn only_writes_and_messages_are_held() {
     let bed = switched_onto_copy("").await;
     for kind in [OperationKind::Unspecified, OperationKind::Write, OperationKind::Message] {
@@ -60,7 +61,7 @@ async fn only_writes_and_messages_are_held() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn plain_lookups_show_the_doubt() {
     let bed = switched_onto_copy("").await;
     bed.seed_and_assign("other-", B, 1).await;
@@ -73,7 +74,7 @@ async fn plain_lookups_show_the_doubt() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn activity_lets_a_write_pass_but_settles_nothing() {
     let bed = switched_onto_copy("").await;
     bed.set_outage(DPS, true).await;
@@ -86,7 +87,7 @@ async fn activity_lets_a_write_pass_but_settles_nothing() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn dps_ends_the_doubt_of_a_device_that_shows_no_activity() {
     let bed = switched_onto_copy("").await;
     write_hub(&bed).await.unwrap_err();
@@ -96,7 +97,7 @@ async fn dps_ends_the_doubt_of_a_device_that_shows_no_activity() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn dps_decides_without_a_hub_credential() {
     let bed = switched_onto_copy("").await.without_hub_credentials().await;
     bed.connect(ID, B).await;
@@ -106,7 +107,7 @@ async fn dps_decides_without_a_hub_credential() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn handover_has_no_doubt() {
     let bed = AzureBed::with_individuals(1).await;
     bed.berth(&format!("migrate create --from {A} --to {B}")).await;
@@ -118,7 +119,7 @@ async fn handover_has_no_doubt() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn device_without_dps_has_no_doubt() {
     let bed = AzureBed::realistic().await;
     bed.berth(&format!("device assign {ID} --hub {A}")).await;
@@ -128,7 +129,7 @@ async fn device_without_dps_has_no_doubt() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn straggler_is_held_until_its_migration_is_forgotten() {
     let bed = switched_onto_copy("").await;
     bed.berth("migrate complete 1 --stragglers 1").await;
@@ -142,7 +143,7 @@ async fn straggler_is_held_until_its_migration_is_forgotten() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn completing_an_evacuation_from_a_lost_source_ends_the_doubt() {
     let bed = switched_onto_copy("--source-lost").await;
     assert!(write_hub(&bed).await.unwrap_err().contains("complete the evacuation"));
@@ -154,7 +155,7 @@ async fn completing_an_evacuation_from_a_lost_source_ends_the_doubt() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn rollback_passes_a_connected_device_until_the_target_has_it() {
     let bed = rolling_back().await;
     assert_eq!((doubt(&bed).await, write_hub(&bed).await.unwrap().as_str()), (Doubt::Returning, A));
@@ -163,7 +164,7 @@ async fn rollback_passes_a_connected_device_until_the_target_has_it() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn rollback_holds_a_sleeper_until_dps_confirms_it() {
     let bed = rolling_back().await;
     bed.run(berth_emulator::Command::Disconnect { hub: A.to_owned(), device: ID.to_owned() }).await;
@@ -174,7 +175,7 @@ async fn rollback_holds_a_sleeper_until_dps_confirms_it() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn rollback_skips_a_target_that_is_down() {
     let bed = rolling_back().await;
     bed.set_outage(B, true).await;
@@ -182,7 +183,7 @@ async fn rollback_skips_a_target_that_is_down() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn token_carries_the_kind_to_later_steps() {
     let bed = AzureBed::with_individuals(1).await;
     let mut tokens = Vec::new();
@@ -203,7 +204,7 @@ async fn token_carries_the_kind_to_later_steps() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn resolver_waits_for_a_device_that_has_just_been_switched() {
     let bed = AzureBed::with_individuals(1).await;
     bed.berth(&format!("evacuate {A} --to {B} --reason test")).await;
@@ -223,7 +224,7 @@ async fn resolver_waits_for_a_device_that_has_just_been_switched() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn resolver_fails_at_once_for_a_late_device() {
     let bed = switched_onto_copy("").await;
     bed.pass_minutes(2, 60).await;
@@ -235,7 +236,7 @@ async fn resolver_fails_at_once_for_a_late_device() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn repeated_writes_share_their_reads_and_back_off() {
     let bed = switched_onto_copy("").await;
     let before = bed.count_calls("hub.twin.get");
@@ -250,7 +251,7 @@ async fn repeated_writes_share_their_reads_and_back_off() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn write_passes_if_berth_may_read_neither_dps_nor_the_hub() {
     let bed = switched_onto_copy("").await;
     let scope =
@@ -263,7 +264,7 @@ async fn write_passes_if_berth_may_read_neither_dps_nor_the_hub() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn evacuated_stamp_names_only_the_own_source_as_a_copy_hub() {
     let bed = AzureBed::realistic().await;
     let other = HUBS[2];
@@ -287,7 +288,7 @@ async fn evacuated_stamp_names_only_the_own_source_as_a_copy_hub() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn late_device_without_a_copy_is_not_held() {
     let bed = AzureBed::with_individuals(1).await;
     evacuate(&bed, "").await;

@@ -244,3 +244,19 @@ fn file_from_azure_reverses_no_move() {
     let record = json!({ "registrationId": "d0", "deviceId": "d0", "assignedHub": "h1.example", "status": "assigned" });
     refuse(&bed, &bed.file("dps.json", &json!([record]).to_string()), "--scope 0ne1", &["HUB_REPLACED"]);
 }
+
+#[test]
+fn own_documents_with_azure_fields_get_the_refusals_of_a_list() {
+    let bed = bed_with_dps();
+    for (document, kind) in [
+        (json!({ "id": "d0", "hub": "h1.example", "enabled": false, "_etag": "x" }), "STATUS_IN_SCOPE"),
+        (json!({ "id": "d0", "hub": "h2.example", "_etag": "x" }), "HUB_REPLACED"),
+        (json!({ "deviceId": "d0", "hub": "h2.example", "etag": "1" }), "HUB_REPLACED"),
+        (
+            json!({ "deviceId": "d0", "hub": "h1.example", "status": "disabled", "properties": {} }),
+            "STATUS_IN_SCOPE",
+        ),
+    ] {
+        refuse(&bed, &bed.file("team.json", &json!([document]).to_string()), "", &[kind]);
+    }
+}

@@ -55,7 +55,6 @@ async fn local_first_step_needs_no_quorum() {
 #[apply(simulated!)]
 async fn replica_past_the_age_serves_no_first_step() {
     let bed = stale_bed().await;
-    tokio::time::sleep(Duration::from_millis(1)).await;
     assert_eq!(
         first_hub(&strict(&bed, bounded(Duration::ZERO)), "d-1").await,
         at("hub-2", Source::Linearizable)

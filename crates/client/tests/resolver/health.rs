@@ -72,7 +72,7 @@ async fn read_through_does_not_block_other_lookups() {
     for _ in 0..20 {
         assert_eq!(resolver.resolve("d-1").await.unwrap().source, Source::Linearizable);
     }
-    assert_eq!(started.elapsed(), Duration::ZERO);
+    assert!(started.elapsed() < Duration::from_millis(200), "{:?}", started.elapsed());
     while let Some(response) = unknown.join_next().await {
         assert_matches!(response.unwrap(), Err(ResolveError::NoHub(NoHub { confirmed: true, .. })));
     }

@@ -56,7 +56,6 @@ async fn foreign_cluster_responses_are_ignored() {
     // The client tries the foreign node again after a pause.
     let probed = async {
         while other.calls() == 0 {
-            tokio::time::sleep(Duration::from_millis(10)).await;
             assert_eq!(resolver.resolve("d-1").await.unwrap().hub, "hub-1");
         }
     };

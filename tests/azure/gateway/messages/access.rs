@@ -2,13 +2,14 @@
 
 use berth_gateway::config::EntraSettings;
 use berth_gateway::{Config, Settings, StartError};
+use berth_sim::{apply, simulated};
 use berth_tests::issuer::{MockIssuer, SigningKey, TENANT, entra_claims};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 use super::*;
 use crate::gateway::settings;
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn only_tokens_with_service_connect_can_send() {
     const SENDER: &str = "aaaaaaaa-0000-0000-0000-000000000001";
     const STRANGER: &str = "aaaaaaaa-0000-0000-0000-000000000002";
@@ -38,7 +39,7 @@ async fn only_tokens_with_service_connect_can_send() {
     test.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn expired_token_stops_sends_until_renewed() {
     let test = GatewayTest::start().await;
     test.add_connected("a-", HUBS[0], 1).await;
@@ -52,11 +53,11 @@ async fn expired_token_stops_sends_until_renewed() {
     test.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn websocket_carries_amqp_and_counts_as_a_connection() {
     const AMQP_HEADER: &[u8; 8] = b"AMQP\0\x01\0\0";
     let test = GatewayTest::with_settings(|settings| settings.limits.connections = Some(1)).await;
-    let mut socket = TcpStream::connect(test.gateway.addresses().calls).await.unwrap();
+    let mut socket = TcpStream::connect(&[test.gateway.addresses().calls]).await.unwrap();
     let request = "GET /$iothub/websocket HTTP/1.1\r\nhost: x\r\nconnection: upgrade\r\nupgrade: websocket\r\n\
                    sec-websocket-version: 13\r\nsec-websocket-key: AAAAAAAAAAAAAAAAAAAAAA==\r\n\
                    sec-websocket-protocol: AMQPWSB10\r\n\r\n";
@@ -78,7 +79,7 @@ async fn websocket_carries_amqp_and_counts_as_a_connection() {
     test.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn busy_amqp_port_is_an_error_only_if_configured() {
     let test = GatewayTest::start().await;
     let busy = test.gateway.addresses().amqp.unwrap();

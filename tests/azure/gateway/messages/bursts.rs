@@ -1,6 +1,7 @@
 //! Bursts of messages with the default limits, at S3 hubs that enforce their quotas.
 
 use berth_emulator::{Command, SendInterruption, Tier};
+use berth_sim::{apply, simulated};
 use futures_util::{StreamExt, stream};
 
 use super::*;
@@ -21,7 +22,7 @@ async fn set_latency(test: &GatewayTest, ms: u64) {
     test.bed.run(Command::Latency { operation: SEND.to_owned(), ms }).await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn broadcast_outlasts_a_pause_of_its_hubs() {
     let test = start().await;
     for hub in &HUBS[..3] {
@@ -43,7 +44,7 @@ async fn broadcast_outlasts_a_pause_of_its_hubs() {
 }
 
 /// One unit accepts 83 messages a second, after a burst.
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 #[ignore = "takes half a minute; `.ci/run soak` runs it"]
 async fn hub_above_its_quota_gets_every_message() {
     let count = 7_000;
@@ -57,7 +58,7 @@ async fn hub_above_its_quota_gets_every_message() {
     test.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn hung_hub_costs_a_healthy_one_no_message() {
     let test = start().await;
     test.bed.seed_and_assign("a-", A, 400).await;
@@ -78,7 +79,7 @@ async fn hung_hub_costs_a_healthy_one_no_message() {
     test.bed.run(Command::ClearFaults).await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn queue_of_a_deleted_device_shares_its_search() {
     let test = start().await;
     test.bed.seed_and_assign("a-", A, 1).await;
@@ -91,7 +92,7 @@ async fn queue_of_a_deleted_device_shares_its_search() {
     test.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn queues_of_missing_devices_leave_slots_for_moved_ones() {
     let test = start().await;
     test.bed.seed_and_assign("gone-", A, 4).await;

@@ -1,6 +1,7 @@
 //! Sends while a hub, the directory or the gateway is unavailable.
 
 use berth_emulator::{Command, SendInterruption};
+use berth_sim::{apply, simulated};
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 
@@ -11,7 +12,7 @@ fn interrupt(mode: SendInterruption, count: u32) -> Command {
     Command::InterruptSends { hub: HUBS[0].to_owned(), mode, count }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn unknown_outcome_is_not_retried() {
     let test = GatewayTest::start().await;
     test.bed.seed_and_assign("a-", HUBS[0], 1).await;
@@ -27,7 +28,7 @@ async fn unknown_outcome_is_not_retried() {
     test.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn inconclusive_not_found_is_retried_in_order() {
     let test = GatewayTest::start().await;
     test.bed.seed_and_assign("a-", HUBS[0], 1).await;
@@ -63,7 +64,7 @@ async fn overload_first_hub(fault: Command, devices: usize) -> Vec<SendResult> {
     results
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn silent_or_throttling_hub_does_not_block_other_hubs() {
     let Command::FailNext { mut fault } = fail(SEND, 429, None, 1_000) else { unreachable!() };
     fault.host = Some(HUBS[0].to_owned());
@@ -76,7 +77,7 @@ async fn silent_or_throttling_hub_does_not_block_other_hubs() {
     throttled.into_iter().for_each(Result::unwrap);
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn three_silent_hubs_do_not_block_the_link() {
     const CREDIT: u32 = 16;
     let test = GatewayTest::with_settings(|settings| settings.limits.messages = Some(CREDIT as usize)).await;
@@ -99,7 +100,7 @@ async fn three_silent_hubs_do_not_block_the_link() {
     test.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn throttled_message_is_retried_in_the_second_half_of_its_time() {
     let test = GatewayTest::with_settings(|settings| settings.timeout_seconds = Some(13)).await;
     test.bed.seed_and_assign("a-", HUBS[0], 1).await;
@@ -110,7 +111,7 @@ async fn throttled_message_is_retried_in_the_second_half_of_its_time() {
     test.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn at_most_fifty_messages_wait_for_one_device() {
     let test = GatewayTest::start().await;
     test.add_connected("a-", HUBS[0], 1).await;
@@ -125,7 +126,7 @@ async fn at_most_fifty_messages_wait_for_one_device() {
     test.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn nothing_is_sent_without_the_directory() {
     // The timeout exceeds the 2 s after which a read would use the cached mapping.
     let test = GatewayTest::with_settings(|settings| settings.timeout_seconds = Some(3)).await;
@@ -142,7 +143,7 @@ async fn nothing_is_sent_without_the_directory() {
     test.bed.azure.stop().await.unwrap();
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn shutdown_under_load_settles_every_message() {
     let test = GatewayTest::start().await;
     test.add_connected("a-", HUBS[0], 64).await;

@@ -2,6 +2,7 @@
 
 use berth_emulator::Command;
 use berth_gateway::Config;
+use berth_sim::{apply, simulated};
 use futures_util::future::TryJoinAll;
 
 use super::*;
@@ -71,7 +72,7 @@ async fn send_before_arrival(bed: &AzureBed, sender: &mut NumberedSender, hub: &
     sends.await.unwrap();
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn thousand_sends_follow_handover_cut_over_and_rollback() {
     let bed = AzureBed::real_time(emulator(), 100).await;
     bed.run(Command::Throttle { enabled: false, factor: 1.0 }).await;
@@ -127,7 +128,7 @@ async fn thousand_sends_follow_handover_cut_over_and_rollback() {
     bed.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn send_to_device_cut_over_asleep_times_out() {
     let test = GatewayTest::with_settings(|settings| settings.timeout_seconds = Some(2)).await;
     test.bed.seed_and_assign("d-", A, 1).await;

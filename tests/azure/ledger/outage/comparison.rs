@@ -3,6 +3,7 @@
 //! Berth redirects the devices on both sides. For the cache, it accepts every loss, as a script that edits enrollments does.
 
 use berth_client::v1::MigrationPhase;
+use berth_sim::{apply, simulated};
 use serde_json::json;
 
 use super::{DEVICES, OUTAGE, Outage, ROLLBACK};
@@ -44,7 +45,7 @@ async fn measure(ways: &'static [Way], accept: &str) -> Figures {
     Figures { tally, emptied }
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 #[ignore = "takes over a minute; `.ci/run soak` runs it"]
 async fn berth_keeps_the_twins_and_writes_that_a_cache_loses() {
     let every_loss = "--accept TWIN_NOT_CARRIED,TWIN_OVERWRITTEN,QUEUED_MESSAGES,NOT_CHECKED";

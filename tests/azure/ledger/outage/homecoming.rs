@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use berth_client::v1::MigrationPhase;
 use berth_emulator::Clock as _;
+use berth_sim::{apply, simulated};
 
 use super::{DEVICES, OUTAGE, Outage};
 use crate::bed::helpers::{A, B, units};
@@ -70,7 +71,7 @@ impl Outage {
     }
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 #[ignore = "takes over a minute; `.ci/run soak` runs it"]
 async fn rollback_brings_all_twins_home() {
     let mut test = Outage::with_twins_at_lost_hub().await;
@@ -81,7 +82,7 @@ async fn rollback_brings_all_twins_home() {
     test.assert_twins_are_whole().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 #[ignore = "takes over a minute; `.ci/run soak` runs it"]
 async fn handover_brings_all_twins_home() {
     let mut test = Outage::with_twins_at_lost_hub().await;

@@ -2,6 +2,7 @@
 
 use berth_client::v1;
 use berth_emulator::Command;
+use berth_sim::{apply, simulated};
 use serde_json::json;
 
 use crate::bed::helpers::{A, B};
@@ -92,7 +93,7 @@ fn assert_withheld(output: &str, kind: &str) {
     assert!(!output.contains(COMMAND) && output.contains(&format!("--accept {kind}")), "{output}");
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn plan_finds_a_module_outside_the_move() {
     let bed = AzureBed::with_sleeping_group().await;
     bed.add_modules(&[OUTSIDER.to_owned()], "billing", A).await;
@@ -103,7 +104,7 @@ async fn plan_finds_a_module_outside_the_move() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn plan_finds_a_queue_outside_the_sample() {
     let bed = AzureBed::with_group(120).await;
     let sleeper = "sleeper";
@@ -116,7 +117,7 @@ async fn plan_finds_a_queue_outside_the_sample() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn plan_finds_a_module_at_a_third_hub() {
     let bed = AzureBed::with_sleeping_group().await;
     bed.send_outsider_to_third_hub().await;
@@ -125,7 +126,7 @@ async fn plan_finds_a_module_at_a_third_hub() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn plan_finds_a_device_that_has_joined_since_the_sweep() {
     let bed = AzureBed::with_sleeping_group().await;
     bed.register_by_group("newcomer").await;
@@ -134,7 +135,7 @@ async fn plan_finds_a_device_that_has_joined_since_the_sweep() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn module_of_an_individual_enrollment_withholds_nothing() {
     let bed = AzureBed::with_sleeping_group().await;
     bed.seed("own-", A, 1).await;
@@ -144,7 +145,7 @@ async fn module_of_an_individual_enrollment_withholds_nothing() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn outdated_row_of_a_queue_withholds_nothing() {
     let bed = AzureBed::with_sleeping_group().await;
     bed.queue(OUTSIDER, 3).await;
@@ -157,7 +158,7 @@ async fn outdated_row_of_a_queue_withholds_nothing() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn hub_that_rejects_the_queries_leaves_the_decision_to_the_sample() {
     let bed = AzureBed::with_sleeping_group().await;
     bed.run(fail("hub.query", 400, None, 9_999)).await;
@@ -166,7 +167,7 @@ async fn hub_that_rejects_the_queries_leaves_the_decision_to_the_sample() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn silent_hub_of_the_group_withholds_the_command() {
     let bed = AzureBed::with_sleeping_group().await;
     bed.send_outsider_to_third_hub().await;
@@ -179,7 +180,20 @@ async fn silent_hub_of_the_group_withholds_the_command() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
+async fn offline_hub_of_the_group_withholds_nothing() {
+    let bed = AzureBed::with_sleeping_group().await;
+    bed.send_outsider_to_third_hub().await;
+    bed.set_outage(C, true).await;
+    bed.berth(&format!("hub offline {C}")).await;
+    let plan = bed.plan_member("").await;
+    assert!(plan.contains(COMMAND) && plan.contains("the hub is offline"), "{plan}");
+    bed.start_unplanned().await;
+    bed.await_status(COMMAND).await;
+    bed.stop().await;
+}
+
+#[apply(simulated!)]
 async fn evacuation_waits_for_no_query() {
     let bed = AzureBed::with_sleeping_group().await;
     bed.add_modules(&[OUTSIDER.to_owned()], "billing", A).await;
@@ -189,7 +203,7 @@ async fn evacuation_waits_for_no_query() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn migration_finds_a_module_without_a_plan() {
     let bed = AzureBed::with_sleeping_group().await;
     bed.add_modules(&[OUTSIDER.to_owned()], "billing", A).await;
@@ -201,7 +215,7 @@ async fn migration_finds_a_module_without_a_plan() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn migration_prints_the_command_once_the_queue_is_empty() {
     let bed = AzureBed::with_sleeping_group().await;
     bed.queue(OUTSIDER, 3).await;
@@ -212,7 +226,7 @@ async fn migration_prints_the_command_once_the_queue_is_empty() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn finding_stays_while_its_hub_is_down() {
     let bed = AzureBed::with_sleeping_group().await;
     bed.send_outsider_to_third_hub().await;
@@ -225,7 +239,7 @@ async fn finding_stays_while_its_hub_is_down() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn migration_samples_its_later_waves_without_a_plan() {
     let bed = AzureBed::with_sleeping_group().await;
     bed.berth(&format!("migrate create {MEMBER} {OUTSIDER} --to {B} --wave 1 --wave rest")).await;
@@ -236,7 +250,7 @@ async fn migration_samples_its_later_waves_without_a_plan() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn migration_reads_the_pages_that_a_plan_has_no_time_for() {
     let bed = AzureBed::with_sleeping_group().await;
     bed.seed("own-", A, 1_200).await;
@@ -250,7 +264,7 @@ async fn migration_reads_the_pages_that_a_plan_has_no_time_for() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn consent_names_each_module() {
     let bed = AzureBed::with_individuals(8).await;
     let devices = Vec::from_iter(ids("unit-", 8));
@@ -262,7 +276,7 @@ async fn consent_names_each_module() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn status_names_the_modules_of_held_members() {
     let bed = AzureBed::with_individuals(1).await;
     bed.add_modules(&[MEMBER.to_owned()], "billing", A).await;

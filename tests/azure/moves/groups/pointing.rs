@@ -4,6 +4,7 @@ use berth_azure::IfMatch;
 use berth_azure::dps::{AllocationPolicy, Attestation, IndividualEnrollment};
 use berth_emulator::Command;
 use berth_proto::v1::MigrationPhase;
+use berth_sim::{apply, simulated};
 use berth_tests::emulator::Devices;
 use serde_json::json;
 
@@ -20,7 +21,7 @@ pub fn assert_ends_with_command(output: &str, hub: &str) {
     assert_eq!(output.lines().rfind(|line| !line.starts_with("berth: ")), Some(command.as_str()), "{output}");
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn plan_counts_the_other_devices_and_ends_with_the_command() {
     let bed = AzureBed::with_group(20).await;
     let plan = bed.berth(&format!("migrate plan unit-000000 unit-000001 --to {B}")).await;
@@ -33,7 +34,7 @@ async fn plan_counts_the_other_devices_and_ends_with_the_command() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn blocked_move_counts_the_other_devices_beside_each_command() {
     let bed = AzureBed::with_group(20).await;
     bed.berth(&format!("migrate create unit-000000 unit-000001 --to {B} --automatic")).await;
@@ -43,7 +44,7 @@ async fn blocked_move_counts_the_other_devices_beside_each_command() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn plan_points_no_group_for_the_record_of_another_device() {
     let bed = AzureBed::with_group(2).await;
     bed.assign("old-", A, 1).await;
@@ -64,7 +65,7 @@ async fn plan_points_no_group_for_the_record_of_another_device() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn commands_spell_a_link_as_dps_does() {
     let bed = AzureBed::with_group(2).await;
     let link = "HUB-B.device.azure-devices.net";
@@ -91,7 +92,7 @@ async fn with_open_group(properties: serde_json::Value) -> AzureBed {
     bed
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn service_name_in_the_topology_stands_for_the_classic_link() {
     let classic = HUBS[3];
     let links = [A, classic, &classic.replacen('.', ".device.", 1)].map(|name| json!({ "name": name }));
@@ -105,7 +106,7 @@ async fn service_name_in_the_topology_stands_for_the_classic_link() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn restoring_command_keeps_the_hubs_of_a_namespace() {
     let properties =
         json!({ "iotHubs": [{ "name": A }], "deviceRegistryNamespaces": [{ "resourceId": "/ns" }] });
@@ -120,7 +121,7 @@ async fn restoring_command_keeps_the_hubs_of_a_namespace() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn advised_sweep_gives_an_unregistered_device_its_scope() {
     let bed = AzureBed::with_individuals(1).await;
     let id = "boxed-1";
@@ -138,7 +139,7 @@ async fn advised_sweep_gives_an_unregistered_device_its_scope() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn plan_warns_of_the_fields_that_az_erases() {
     let bed = AzureBed::with_group(2).await;
     let group = bed.dps.group(&"meters".parse().unwrap()).await.unwrap();
@@ -152,7 +153,7 @@ async fn plan_warns_of_the_fields_that_az_erases() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn plan_points_no_group_for_a_device_that_dps_lacks() {
     let bed = AzureBed::with_group(2).await;
     bed.assign("gone-", A, 1).await;
@@ -161,7 +162,7 @@ async fn plan_points_no_group_for_a_device_that_dps_lacks() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn new_leader_names_every_group_of_a_hub_and_no_other() {
     let groups = Vec::from_iter((0..12).map(|no| format!("g{no:02}")));
     let mut emulator = realistic_emulator().without_quotas();
@@ -188,7 +189,7 @@ async fn new_leader_names_every_group_of_a_hub_and_no_other() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn healthy_move_has_no_warning_about_its_sample() {
     let bed = AzureBed::with_group(fleet_size()).await;
     bed.point_at(B).await;
@@ -197,7 +198,7 @@ async fn healthy_move_has_no_warning_about_its_sample() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn cancellation_reminds_of_the_setting_from_before_the_plan() {
     let bed = AzureBed::with_group(2).await;
     bed.berth(&format!("migrate plan --from {A} --to {B}")).await;
@@ -208,7 +209,7 @@ async fn cancellation_reminds_of_the_setting_from_before_the_plan() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn finished_rollback_reminds_of_the_setting_under_any_leader() {
     let bed = AzureBed::with_group(2).await;
     bed.berth(&format!("migrate create --from {A} --to {B} --automatic")).await;
@@ -226,7 +227,7 @@ async fn with_third_hub() -> AzureBed {
     bed
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn rollback_keeps_the_command_for_a_member_that_dps_had_at_a_third_hub() {
     let bed = with_third_hub().await;
     bed.berth(&format!("device assign unit-000000 --hub {C} --mapping-only")).await;
@@ -242,7 +243,7 @@ async fn rollback_keeps_the_command_for_a_member_that_dps_had_at_a_third_hub() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn rollback_points_no_group_whose_device_has_left_the_migration() {
     let bed = with_third_hub().await;
     bed.seed("own-", C, 1).await;

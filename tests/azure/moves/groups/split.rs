@@ -2,6 +2,7 @@
 
 use berth_azure::IfMatch;
 use berth_proto::v1::{self, MigrationPhase};
+use berth_sim::{apply, simulated};
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
@@ -44,11 +45,11 @@ fn webhook() -> Value {
     json!({ "allocationPolicy": "custom", "customAllocationDefinition": definition })
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn sweep_status_and_console_show_one_warning() {
     let bed = AzureBed::with_excluded_devices().await;
     let host = bed.node.endpoint().to_string().replace("http://", "");
-    let mut stream = tokio::net::TcpStream::connect(&host).await.unwrap();
+    let mut stream = berth_host::net::TcpStream::connect(&[host.parse().unwrap()]).await.unwrap();
     stream.write_all(format!("GET /console/ HTTP/1.0\r\nHost: {host}\r\n\r\n").as_bytes()).await.unwrap();
     let mut page = String::new();
     stream.read_to_string(&mut page).await.unwrap();
@@ -59,7 +60,7 @@ async fn sweep_status_and_console_show_one_warning() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn warning_costs_few_calls_and_ends_without_a_sweep() {
     let bed = AzureBed::with_excluded_devices().await;
     let before = bed.count_calls("dps.");
@@ -73,7 +74,7 @@ async fn warning_costs_few_calls_and_ends_without_a_sweep() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn warning_outlasts_partial_and_failed_sweeps() {
     let bed = AzureBed::with_excluded_devices().await;
     bed.berth(&format!("reconcile sweep --hub {B}")).await;
@@ -84,7 +85,7 @@ async fn warning_outlasts_partial_and_failed_sweeps() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn group_whose_list_moves_no_device_has_no_warning() {
     let never = json!({ "reprovisionPolicy": { "updateHubAssignment": false, "migrateDeviceData": false } });
     for fields in [never, webhook(), json!({ "provisioningStatus": "disabled" })] {
@@ -96,7 +97,7 @@ async fn group_whose_list_moves_no_device_has_no_warning() {
     }
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn warning_omits_members_of_open_moves() {
     let bed = AzureBed::with_excluded_devices().await;
     bed.berth(&format!("migrate create unit-000000 unit-000001 --to {B} --automatic")).await;
@@ -104,7 +105,7 @@ async fn warning_omits_members_of_open_moves() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn warning_counts_a_retired_device_only_on_an_open_hub() {
     let bed = AzureBed::with_group(6).await;
     let retired = ["extra".to_owned()];
@@ -121,7 +122,7 @@ async fn warning_counts_a_retired_device_only_on_an_open_hub() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn warning_advises_no_move_to_a_closed_hub() {
     let bed = AzureBed::with_excluded_devices().await;
     bed.berth(&format!("hub cordon {B}")).await;
@@ -130,7 +131,7 @@ async fn warning_advises_no_move_to_a_closed_hub() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn new_leader_warns_after_a_move_without_a_sweep() {
     let bed = AzureBed::with_excluded_devices().await;
     bed.berth(&format!("migrate create unit-000000 --to {B} --automatic --nudge reprovision")).await;
@@ -140,7 +141,7 @@ async fn new_leader_warns_after_a_move_without_a_sweep() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn balance_empties_a_hub_without_the_hook_only_onto_one_target() {
     let bed = AzureBed::with_group(6).await;
     let line = format!("balance --empty {A}");
@@ -157,7 +158,7 @@ async fn balance_empties_a_hub_without_the_hook_only_onto_one_target() {
     bed.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn move_of_retired_members_warns_until_their_group_is_pointed() {
     let bed = AzureBed::with_group(2).await;
     bed.patch_group(json!({ "allocationPolicy": "hashed", "iotHubs": [] })).await;

@@ -7,6 +7,7 @@ use berth_azure::hub::{DeviceStatus, Identity, MOVE_MARKER, TwinChange};
 use berth_azure::id::DeviceId;
 use berth_client::v1::{self, MigrationPhase as Phase};
 use berth_emulator::{Clock as _, Command, Config, MoveCopiesStatus};
+use berth_sim::{apply, simulated};
 use berth_tests::emulator::Devices;
 use berth_tests::process::eventually;
 use serde_json::json;
@@ -108,7 +109,7 @@ impl MigrationTest {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn devices_move_and_return_with_their_keys_and_twins() {
     const DEVICES: u32 = 20;
     let run = |copies| async move {
@@ -141,7 +142,7 @@ async fn devices_move_and_return_with_their_keys_and_twins() {
     tokio::join!(run(MoveCopiesStatus::No), run(MoveCopiesStatus::Both));
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn migration_pauses_after_one_device_that_arrives_disabled() {
     let mut test = MigrationTest::stubborn_fleet(10, |config| {
         config.switches.move_copies_status = MoveCopiesStatus::Status
@@ -158,7 +159,7 @@ async fn migration_pauses_after_one_device_that_arrives_disabled() {
     test.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn wait_keeps_the_mapping_and_ends_on_pause_nudge_change_and_shutdown() {
     let mut test = MigrationTest::with_disabled_device().await;
     assert_eq!(test.identity(0, 0).await.status_reason.as_deref(), Some(MOVE_MARKER));
@@ -181,7 +182,7 @@ async fn wait_keeps_the_mapping_and_ends_on_pause_nudge_change_and_shutdown() {
     assert!(hub.identity(&DeviceId::new(&sim(0)).unwrap()).await.unwrap().is_enabled());
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn identities_that_others_have_disabled_stay_disabled() {
     let mut test = MigrationTest::with_disabled_device().await;
     test.revoke(0, 0).await;
@@ -195,7 +196,7 @@ async fn identities_that_others_have_disabled_stay_disabled() {
     test.bed.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn failed_release_is_reported_until_it_succeeds() {
     let mut test = MigrationTest::with_disabled_device().await;
     test.bed.run(Command::Outage { service: HUBS[0].to_owned(), out: true }).await;
@@ -207,7 +208,7 @@ async fn failed_release_is_reported_until_it_succeeds() {
     test.bed.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn search_releases_disconnect_that_lands_late() {
     const LATENCY: Duration = Duration::from_secs(120);
     const PUT: &str = "hub.identity.put";
@@ -240,7 +241,7 @@ async fn search_releases_disconnect_that_lands_late() {
     test.bed.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn sweep_releases_markers_that_no_migration_knows() {
     let test = MigrationTest::stubborn_fleet(2, |_| ()).await;
     let mark = |identity: &mut Identity| {
@@ -263,7 +264,7 @@ async fn sweep_releases_markers_that_no_migration_knows() {
     test.bed.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn edge_guard_holds_each_device_that_a_move_would_harm() {
     let deployment = |id: &str, condition: &str| json!({ "id": id, "targetCondition": condition, "content": { "modulesContent": { "$edgeAgent": {} } } });
     let mut test = MigrationTest::stubborn_fleet(5, |config| {
@@ -296,7 +297,7 @@ async fn edge_guard_holds_each_device_that_a_move_would_harm() {
     test.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn edge_guard_finds_child_from_a_bulk_call() {
     let mut test = MigrationTest::stubborn_fleet(1, |config| {
         config.fleets[0].iot_edge = true;
@@ -312,7 +313,7 @@ async fn edge_guard_finds_child_from_a_bulk_call() {
     test.bed.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn edge_guard_queries_children_of_device_with_a_quote_in_its_id() {
     let fleet = Devices::new("o'hara-", 1).registration_prefix("sim-").edit(|fleet| fleet.iot_edge = true);
     let edit = |config: &mut Config| {
@@ -330,7 +331,7 @@ async fn edge_guard_queries_children_of_device_with_a_quote_in_its_id() {
     test.bed.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn failed_guard_read_holds_the_device() {
     let mut test = MigrationTest::stubborn_fleet(1, |config| config.fleets[0].iot_edge = true).await;
     test.start_handover_accepting(&["IOT_EDGE"]).await;

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use berth_client::v1;
 use berth_emulator::{Behaviour, Command};
+use berth_sim::{apply, simulated};
 use berth_tests::emulator::Devices;
 
 use crate::bed::migration::MigrationTest;
@@ -53,7 +54,7 @@ impl MigrationTest {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn silent_device_does_not_block_a_move() {
     let mut test = MigrationTest::with_one_device().await;
     test.set_behaviour(Behaviour::Silent).await;
@@ -63,7 +64,7 @@ async fn silent_device_does_not_block_a_move() {
     test.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn slow_device_does_not_block_a_rollback() {
     let mut test = MigrationTest::after_handover().await;
     test.set_behaviour(Behaviour::Slow { ms: 8_000 }).await;
@@ -73,7 +74,7 @@ async fn slow_device_does_not_block_a_rollback() {
     test.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn failing_method_blocks_a_move() {
     let mut test = MigrationTest::with_one_device().await;
     test.set_behaviour(Behaviour::Fails { status: 501 }).await;
@@ -83,7 +84,7 @@ async fn failing_method_blocks_a_move() {
     test.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn nudge_that_a_hub_fails_names_the_hub() {
     let mut test = MigrationTest::with_one_device().await;
     test.bed.run(fail("hub.method", 500, None, 99)).await;
@@ -92,7 +93,7 @@ async fn nudge_that_a_hub_fails_names_the_hub() {
     test.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn rollback_shows_and_retries_a_failed_nudge() {
     let mut test = MigrationTest::after_handover().await;
     test.set_behaviour(Behaviour::Offline).await;
@@ -104,7 +105,7 @@ async fn rollback_shows_and_retries_a_failed_nudge() {
     test.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn immediate_rollback_waits_for_a_failed_nudge() {
     let mut test = MigrationTest::after_handover().await;
     test.set_behaviour(Behaviour::Offline).await;
@@ -116,7 +117,7 @@ async fn immediate_rollback_waits_for_a_failed_nudge() {
     test.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn earlier_migration_does_not_delay_a_nudge() {
     let mut test = MigrationTest::with_one_device().await;
     // The device acknowledges the nudge but does not act on it.
@@ -133,7 +134,7 @@ async fn earlier_migration_does_not_delay_a_nudge() {
     test.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn failed_enrollment_update_is_shown_and_retried() {
     let mut test = MigrationTest::with_one_device().await;
     test.bed.run(fail("dps.enrollment.bulk", 500, None, 2)).await;
@@ -143,7 +144,7 @@ async fn failed_enrollment_update_is_shown_and_retried() {
     test.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn overwritten_enrollment_is_updated_again() {
     let mut test = MigrationTest::start().await;
     test.start_handover(v1::MigrationSpec::default()).await;

@@ -6,6 +6,7 @@ use berth_azure::IfMatch;
 use berth_azure::dps::{Attestation, AttestationKind};
 use berth_azure::id::RegistrationId;
 use berth_client::v1;
+use berth_sim::{apply, simulated};
 use serde_json::json;
 
 use crate::bed::migration::MigrationTest;
@@ -35,7 +36,7 @@ pub fn assert_close(planned: f64, emulated: f64) {
     assert!((planned - emulated).abs() <= 0.2 * emulated, "{figures}");
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn handover_of_individual_enrollments_takes_as_planned() {
     let mut test = MigrationTest::with_connected_devices(None).await;
     let planned = test.start_planned(nudged()).await;
@@ -43,7 +44,7 @@ async fn handover_of_individual_enrollments_takes_as_planned() {
     test.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn handover_of_a_group_takes_as_planned() {
     let mut test = MigrationTest::with_connected_devices(Some("meters")).await;
     test.point("meters", B).await;
@@ -52,7 +53,7 @@ async fn handover_of_a_group_takes_as_planned() {
     test.stop().await;
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn updates_of_sleeping_devices_take_as_planned() {
     let mut test = MigrationTest::with_sleeping_devices().await;
     let planned = test.start_planned(v1::MigrationSpec::default()).await;
@@ -61,7 +62,7 @@ async fn updates_of_sleeping_devices_take_as_planned() {
     test.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn plan_reads_no_keys_of_tpm_enrollments() {
     let mut test = MigrationTest::with_large_hubs().await;
     test.bed.seed_and_assign("sim-", A, 10).await;

@@ -2,6 +2,7 @@
 
 use berth_azure::IfMatch;
 use berth_azure::hub::Identity;
+use berth_sim::{apply, simulated};
 use serde_json::{Value, json};
 
 use crate::bed::helpers::{A, B};
@@ -33,7 +34,7 @@ async fn risk(bed: &AzureBed, selection: &str, kind: &str) -> Value {
     risks.iter().find(|risk| risk["kind"] == kind).cloned().unwrap_or_default()
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn plan_names_the_children_of_a_moving_gateway() {
     let bed = with_gateway().await;
     for selection in [GATEWAY, &format!("--from {A}")] {
@@ -44,7 +45,7 @@ async fn plan_names_the_children_of_a_moving_gateway() {
     assert_eq!(risk(&bed, "unit-000001", "CHILDREN_LEFT").await, Value::Null);
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn child_that_is_a_member_is_not_left() {
     let bed = with_gateway().await;
     bed.berth(&format!("device assign child-1 --hub {A}")).await;
@@ -53,7 +54,7 @@ async fn child_that_is_a_member_is_not_left() {
     }
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn gateway_without_dps_gets_a_warning_and_no_prompt() {
     let bed = with_gateway().await;
     bed.berth(&format!("device remove {GATEWAY}")).await;
@@ -61,7 +62,7 @@ async fn gateway_without_dps_gets_a_warning_and_no_prompt() {
     assert_eq!(risk(&bed, GATEWAY, "CHILDREN_LEFT").await["severity"], "WARNING");
 }
 
-#[tokio::test]
+#[apply(simulated!)]
 async fn move_of_a_whole_hub_counts_unknown_identities_beside_retired_devices() {
     let bed = with_gateway().await;
     bed.delete_identities(&["unit-000002".to_owned()], A).await;

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use berth_client::v1::MigrationPhase as Phase;
 use berth_emulator::Clock as _;
+use berth_sim::{apply, simulated};
 use serde_json::Value;
 use tempfile::NamedTempFile;
 use tokio::task::JoinHandle;
@@ -38,12 +39,13 @@ impl MigrationTest {
     /// Starts a subcommand of `berth migrate`.
     fn start_command(&self, line: &str) -> JoinHandle<Output> {
         let line = format!("berth migrate {line} --output json --endpoints {}", self.bed.node.endpoint());
-        tokio::task::spawn_blocking(move || {
+        tokio::task::spawn_local(async move {
             let out = NamedTempFile::new().unwrap();
             let err = NamedTempFile::new().unwrap();
             let words = Vec::from_iter(line.split_whitespace().map(str::to_owned));
             let code =
-                berth::run_with(words, Box::new(out.reopen().unwrap()), Box::new(err.reopen().unwrap()));
+                berth::run_async(words, Box::new(out.reopen().unwrap()), Box::new(err.reopen().unwrap()))
+                    .await;
             let stderr = std::fs::read_to_string(err).unwrap();
             Output { code, json: serde_json::from_reader(out).expect(&stderr), stderr }
         })
@@ -92,7 +94,7 @@ impl MigrationTest {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn script_can_restart_devices_after_watch() {
     let mut test = MigrationTest::cut_over(DEVICES).await;
     test.migrate("rollback 1").await;
@@ -110,7 +112,7 @@ async fn script_can_restart_devices_after_watch() {
 }
 
 /// The devices return over more than 15 s, but each within 15 s of the previous one.
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn script_can_watch_devices_return() {
     let mut test = MigrationTest::cut_over(6).await;
     test.migrate("rollback 1 --nudge-property reprovision").await;
@@ -126,7 +128,7 @@ async fn script_can_watch_devices_return() {
     test.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn require_confirmed_waits_for_the_devices() {
     let mut test = MigrationTest::idle_rollback().await;
     let watch = test.start_command("watch 1 --require-confirmed");
@@ -136,7 +138,7 @@ async fn require_confirmed_waits_for_the_devices() {
     test.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn watch_waits_for_the_first_disconnect() {
     let mut test = MigrationTest::cut_over(1).await;
     let end = test.bed.clock.now().plus(Duration::from_secs(60));
@@ -147,7 +149,7 @@ async fn watch_waits_for_the_first_disconnect() {
     test.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn watch_waits_for_a_nudge_that_is_added() {
     let mut test = MigrationTest::idle_rollback().await;
     test.migrate("nudge 1 --property reprovision").await;
@@ -158,7 +160,7 @@ async fn watch_waits_for_a_nudge_that_is_added() {
     test.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn watch_does_not_wait_for_a_blocked_member() {
     let mut test = MigrationTest::cut_over(3).await;
     test.disable_reprovisioning("unit-000000").await;
@@ -167,7 +169,7 @@ async fn watch_does_not_wait_for_a_blocked_member() {
     test.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn rollback_is_not_idle_before_the_enrollments_are_restored() {
     let mut test = MigrationTest::cut_over(3).await;
     test.bed.run(fail("dps.enrollment.bulk", 503, None, 1_000)).await;
@@ -181,7 +183,7 @@ async fn rollback_is_not_idle_before_the_enrollments_are_restored() {
     test.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn rollback_ends_15_minutes_after_the_last_return() {
     let mut test = MigrationTest::idle_rollback().await;
     test.assert_open_for(10).await;
@@ -195,7 +197,7 @@ async fn rollback_ends_15_minutes_after_the_last_return() {
     test.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn new_leader_starts_the_15_minutes_again() {
     let mut test = MigrationTest::idle_rollback().await;
     test.assert_open_for(10).await;
@@ -207,7 +209,7 @@ async fn new_leader_starts_the_15_minutes_again() {
     test.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn rollback_with_a_nudge_stays_open() {
     let mut test = MigrationTest::idle_rollback().await;
     test.migrate("nudge 1 --property reprovision").await;
@@ -215,7 +217,7 @@ async fn rollback_with_a_nudge_stays_open() {
     test.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn rollback_that_changes_to_following_waits_for_the_devices() {
     let mut test = MigrationTest::idle_rollback().await;
     test.migrate("rollback 1 --follow").await;

@@ -6,6 +6,7 @@ use berth_azure::IfMatch;
 use berth_azure::dps::{AllocationPolicy, ReprovisionPolicy};
 use berth_client::v1::{self, MigrationPhase};
 use berth_emulator::{Clock as _, Command};
+use berth_sim::{apply, simulated};
 use berth_tests::process::eventually;
 
 use crate::bed::migration::MigrationTest;
@@ -53,7 +54,7 @@ impl MigrationTest {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn write_that_lands_after_the_rollback_changes_nothing() {
     const LATENCY: Duration = Duration::from_secs(600);
     let mut test = MigrationTest::with_static_enrollments().await;
@@ -73,7 +74,7 @@ async fn write_that_lands_after_the_rollback_changes_nothing() {
     test.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn new_leader_does_not_trust_a_lagging_read() {
     let mut test = MigrationTest::with_static_enrollments().await;
     // Longer than Berth allows for, so that the new leader's first read is old even on a busy machine.
@@ -95,7 +96,7 @@ async fn new_leader_does_not_trust_a_lagging_read() {
     test.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn refused_rewrite_does_not_block_the_rollback() {
     let run = async |status| {
         let mut test = MigrationTest::with_static_enrollments().await;

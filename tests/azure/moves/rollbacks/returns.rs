@@ -1,6 +1,7 @@
 //! Devices that are not at the hub that lookups return count as unreachable, until Azure shows them there.
 
 use berth_client::v1::{self, MigrationPhase as Phase};
+use berth_sim::{apply, simulated};
 use berth_tests::process::eventually;
 
 use crate::bed::HUBS;
@@ -50,7 +51,7 @@ impl MigrationTest {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn immediate_rollback_counts_each_device_until_it_returns() {
     let mut test = MigrationTest::switched().await;
     let request = v1::PlanRollbackRequest { name: "migrations/1".to_owned(), ..Default::default() };
@@ -83,7 +84,7 @@ async fn immediate_rollback_counts_each_device_until_it_returns() {
     test.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn following_rollback_keeps_confirmed_devices_at_the_target() {
     let mut test = MigrationTest::start().await;
     test.evacuate().await;
@@ -100,7 +101,7 @@ async fn following_rollback_keeps_confirmed_devices_at_the_target() {
     test.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn stragglers_stay_counted_after_the_end_and_a_leader_change() {
     let mut test = MigrationTest::switched().await;
     test.roll_back_and_stay_open().await;
@@ -126,7 +127,7 @@ async fn stragglers_stay_counted_after_the_end_and_a_leader_change() {
     test.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[apply(simulated!)]
 async fn device_that_is_assigned_to_the_wrong_hub_counts_once_azure_has_been_asked() {
     let test = MigrationTest::start().await;
     let assign = async |hub: &str| {

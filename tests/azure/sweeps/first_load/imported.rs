@@ -1,5 +1,7 @@
 //! An operator's sweep of one scope gives imported devices their scope from its pages.
 
+use berth_sim::{apply, simulated};
+
 use super::*;
 use crate::bed::ids;
 
@@ -25,7 +27,7 @@ async fn delete_first_registration(bed: &AzureBed) {
     bed.dps.delete_registration(&RegistrationId::new(FIRST_ID).unwrap(), &IfMatch::Any).await.unwrap();
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated!)]
 async fn pages_set_only_the_scope_and_the_registration_id() {
     let bed = imported(DEVICES).await;
     let before = bed.mapping(FIRST).await;
@@ -38,7 +40,7 @@ async fn pages_set_only_the_scope_and_the_registration_id() {
     bed.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated!)]
 async fn sweep_counts_the_changed_hubs_apart_from_the_scopes() {
     for filter in [String::new(), format!("--scope {SCOPE}")] {
         let bed = imported(FEW).await;
@@ -54,7 +56,7 @@ async fn sweep_counts_the_changed_hubs_apart_from_the_scopes() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated!)]
 async fn plain_sweep_asks_dps_and_gives_an_unused_enrollment_no_scope() {
     let bed = imported(FEW).await;
     delete_first_registration(&bed).await;
@@ -63,7 +65,7 @@ async fn plain_sweep_asks_dps_and_gives_an_unused_enrollment_no_scope() {
     bed.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated!)]
 async fn plain_sweep_uses_pages_at_a_hub_that_two_scopes_link() {
     let bed = imported(FEW).await;
     bed.add_second_scope().await;
@@ -72,7 +74,7 @@ async fn plain_sweep_uses_pages_at_a_hub_that_two_scopes_link() {
     bed.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated!)]
 async fn group_gets_its_scope_from_pages() {
     let bed = group(FEW).await;
     import(&bed, FEW).await;
@@ -81,7 +83,7 @@ async fn group_gets_its_scope_from_pages() {
     bed.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated!)]
 async fn dps_decides_about_a_moved_device() {
     let bed = imported(FEW).await;
     move_first(&bed, HUBS[1]).await;
@@ -91,7 +93,7 @@ async fn dps_decides_about_a_moved_device() {
     bed.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated!)]
 async fn revoked_device_gets_its_scope_and_is_disabled() {
     let bed = imported(FEW).await;
     disable_first_identity(&bed, "stolen").await;
@@ -101,7 +103,7 @@ async fn revoked_device_gets_its_scope_and_is_disabled() {
     bed.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated!)]
 async fn device_without_enrollment_gets_no_scope() {
     let bed = individuals(1).await;
     copy_identity(&bed, "d-000001", HUBS[0]).await;
@@ -111,7 +113,7 @@ async fn device_without_enrollment_gets_no_scope() {
     bed.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated!)]
 async fn unused_enrollment_gives_no_scope_if_it_is_disabled() {
     let bed = imported(FEW).await;
     delete_first_registration(&bed).await;
@@ -122,7 +124,7 @@ async fn unused_enrollment_gives_no_scope_if_it_is_disabled() {
     bed.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated!)]
 async fn unused_enrollment_gives_no_scope_to_a_device_on_two_hubs() {
     let bed = imported(FEW).await;
     delete_first_registration(&bed).await;
@@ -132,7 +134,7 @@ async fn unused_enrollment_gives_no_scope_to_a_device_on_two_hubs() {
     bed.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated!)]
 async fn dps_decides_if_a_linked_hub_is_not_listed() {
     let bed = imported(FEW).await;
     delete_first_registration(&bed).await;
@@ -142,7 +144,7 @@ async fn dps_decides_if_a_linked_hub_is_not_listed() {
     bed.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated!)]
 async fn unused_enrollment_gives_no_scope_to_a_member() {
     let bed = imported(FEW).await;
     delete_first_registration(&bed).await;
@@ -152,7 +154,7 @@ async fn unused_enrollment_gives_no_scope_to_a_member() {
     bed.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[apply(simulated!)]
 async fn unused_enrollment_gives_no_scope_in_a_periodic_sweep() {
     let bed = imported(2).await;
     delete_first_registration(&bed).await;

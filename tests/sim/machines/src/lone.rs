@@ -1,21 +1,21 @@
 //! One machine without a world, for a test that needs no faults between machines.
 //!
-//! Its sockets and syncs take no time, and its clock moves only while all tasks wait. The load of the real machine
-//! therefore decides no timeout. A loop that never sleeps stops that clock.
+//! Its clock moves only while all tasks wait, so the load of the real machine decides no timeout. A segment takes a
+//! millisecond, and a sync takes no time. A loop that neither sleeps nor calls stops the clock.
 
 use std::cell::RefCell;
-use std::future::poll_fn;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::rc::Rc;
 use std::sync::Arc;
-use std::task::{Poll, Waker};
+use std::task::Waker;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use berth_host::simulated::{Connecting, Host, Port};
 use parking_lot::Mutex;
 use rand::SeedableRng as _;
 use rand::rngs::SmallRng;
+use tokio::task::LocalSet;
 use tokio::time::Instant;
 
 use crate::machine::{BEGINNING, Entered};
@@ -24,6 +24,8 @@ use crate::{paused_runtime, socket};
 
 const IP: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
 const SEED: u64 = 0;
+/// Without it, the events of several calls would have equal times, and a loop of calls would stop the clock.
+const LATENCY: Duration = Duration::from_millis(1);
 
 /// Turns an `async fn` into a test that [`run`](crate::run) runs. Write `#[apply(simulated!)]` above it.
 #[macro_export]
@@ -37,7 +39,7 @@ macro_rules! simulated {
     };
 }
 
-/// Runs `test` as the only process of a machine at 127.0.0.1.
+/// Runs `test` as the only process of a machine at 127.0.0.1. It may use `spawn_local`.
 pub fn run<T>(test: impl Future<Output = T>) -> T {
     let network = Arc::new(Mutex::new(Network::new(SEED)));
     network.lock().jitter = Duration::ZERO;
@@ -46,23 +48,20 @@ pub fn run<T>(test: impl Future<Output = T>) -> T {
     let random = RefCell::new(SmallRng::seed_from_u64(SEED));
     let _host = Entered::new(Rc::new(LoneMachine { network: Arc::clone(&network), random, started }));
     runtime.spawn(deliver(network));
-    let result = runtime.block_on(test);
+    let result = LocalSet::new().block_on(&runtime, test);
     // The remaining tasks may use the host when they are dropped.
     drop(runtime);
     result
 }
 
-/// Delivers each segment as soon as it is sent.
 async fn deliver(network: Arc<Mutex<Network>>) {
-    poll_fn(|cx| {
-        let mut network = network.lock();
-        network.courier = Some(cx.waker().clone());
-        let wakers = network.deliver();
-        drop(network);
+    let sent = Arc::clone(&network.lock().sent);
+    loop {
+        sent.notified().await;
+        tokio::time::sleep(LATENCY).await;
+        let wakers = network.lock().deliver();
         wakers.into_iter().for_each(Waker::wake);
-        Poll::Pending
-    })
-    .await
+    }
 }
 
 struct LoneMachine {

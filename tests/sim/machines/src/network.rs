@@ -2,8 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
 use std::task::Waker;
 use std::time::Duration;
+
+use tokio::sync::Notify;
 
 use crate::{TURN, derive};
 
@@ -88,14 +91,14 @@ pub(crate) struct Network {
     pub(crate) taps: BTreeMap<IpAddr, Vec<Sent>>,
     /// The delay of one in four segments.
     pub(crate) jitter: Duration,
-    /// The task that delivers the segments, if no world does.
-    pub(crate) courier: Option<Waker>,
+    /// Wakes the task that delivers the segments, if no world does.
+    pub(crate) sent: Arc<Notify>,
 }
 
 impl Network {
     pub(crate) fn new(seed: u64) -> Self {
         let (now, conditions, pipes, busy, ports, effects, taps) = Default::default();
-        Self { seed, now, conditions, pipes, busy, ports, effects, taps, jitter: 2 * TURN, courier: None }
+        Self { seed, now, conditions, pipes, busy, ports, effects, taps, jitter: 2 * TURN, sent: Arc::default() }
     }
 
     /// Starts a connection. Returns the pipe that the caller reads.
@@ -139,7 +142,7 @@ impl Network {
         let jitter = jitter + delay * (draw >> 56) as u32 / 1_024;
         pipe.in_flight.push_back((self.now + delay + jitter, segment));
         self.busy.insert(index);
-        self.courier.iter().for_each(Waker::wake_by_ref);
+        self.sent.notify_one();
     }
 
     pub(crate) fn close_all(&mut self, ip: IpAddr) {

@@ -250,3 +250,10 @@ fn saved_partial_twin_brings_no_initial_value() {
     let current = Twin::created(&json!({"a": 1, "b": 1}), BEFORE_S - 1);
     assert_eq!(merge_desired(&old, &current, Some(&initial), true), (json!({"a": 1, "b": 2}), false));
 }
+
+#[test]
+fn whole_save_may_spell_a_number_differently() {
+    let (old, initial) = (json!({"a": 10, "b": [20]}), json!({"a": 300.0, "b": [1.0]}));
+    let current = Twin::created(&initial, ARRIVAL_S).written(&json!({"a": 300, "b": [1]}), LATER_S);
+    assert_eq!(merge_desired(&Twin::created(&old, BEFORE_S), &current, Some(&initial), false), (old, false));
+}
