@@ -208,7 +208,7 @@ impl BulkCall<'_> {
                 result.map_err(|error| error.explained_by(problem))?
             }
         };
-        if self.places.is_behind_a_wait(item) {
+        if !self.places.take_turn(item).await {
             let refusal = out_of_turn_error(&destination.hub);
             return Err(match pass {
                 Pass::FollowMissing => refusal.into(),
@@ -376,7 +376,11 @@ impl BulkCall<'_> {
                 if failure.seen() == HubFailureKind::NotFound
                     && (again_after.is_none() || drift.is_some()) =>
             {
-                Err(match self.proxy.search_for_call(device, self.search(item, deadline)).await?.first() {
+                let found = self.proxy.search_for_call(device, self.search(item, deadline)).await?;
+                if !found.is_empty() || drift.is_none() {
+                    self.places.free_line(item);
+                }
+                Err(match found.first() {
                     Some(actual) => refuse_write(&at, actual, drift),
                     None if drift.is_some() => moving_error(&at.hub),
                     None => GatewayError::new(

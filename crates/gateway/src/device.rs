@@ -325,6 +325,8 @@ impl HubCall<'_> {
                 // An app that makes sure of a module expects the hub's conflict if that exists.
                 match (HubCall { operation: Operation::GetIdentity, ..self }).send(read, &at.hub).await {
                     Ok(_) => self.send_checked(&at.device_id, &at.hub).await,
+                    // The device may have arrived, and a report lets the call follow it.
+                    Err(missing) if missing.seen() == HubFailureKind::NotFound => Err(missing),
                     Err(_) => Err(module_error(&at).into()),
                 }
             }
@@ -414,7 +416,9 @@ impl HubCall<'_> {
     ) -> Result<Response<Payload>, GatewayError> {
         // The search takes its own permit.
         self.permit.lock().take();
-        match self.proxy.find_misplaced(at, drift, self.hub_search()).await? {
+        let found = self.proxy.find_misplaced(at, drift, self.hub_search()).await?;
+        self.place.inspect(|place| place.free_line());
+        match found {
             None => missing.into_response(&at.hub),
             Some(hub) if self.operation.is_read() => self.forward_to(&at.device_id, &hub).await,
             Some(hub) => Err(refuse_write(at, &hub, drift)),

@@ -6,6 +6,8 @@
 //! - A write that has waited for the device, or behind one that has, ends before the next one starts.
 //! - Any other write only gets a head start of half the time between the two arrivals. That delays nothing in normal
 //!   operation. It keeps the order after a slow lookup, and lets a queue shrink although writes keep coming.
+//!
+//! A write that finds its device gone for good frees the writes behind it.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -19,6 +21,9 @@ use crate::diagnosis::FailureKind;
 use crate::error::{GatewayError, HubErrorCode};
 use crate::proxy::DIRECTORY_RETRY_AFTER;
 
+/// After this wait for its turn, a write looks its device up again. An older answer could name a hub that the device has left.
+pub(crate) const TURN_WAIT_MAX: Duration = Duration::from_secs(1);
+
 /// Has an entry only for devices with a write in progress, so the limit on calls bounds it.
 #[derive(Debug, Default)]
 pub(crate) struct WriteOrder(Mutex<HashMap<String, Line>>);
@@ -31,6 +36,8 @@ struct Write {
     arrived: Instant,
     sent: Option<Instant>,
     wait: Wait,
+    /// It takes no turn, and delays no other write.
+    is_free: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -58,9 +65,9 @@ impl WriteOrder {
         let mut number = 0;
         line.send_if_modified(|writes| {
             number = writes.last_key_value().map_or(0, |(last, _)| last + 1);
-            let is_behind = writes.values().any(|write| write.wait == Wait::ForDevice);
+            let is_behind = writes.values().any(|write| write.wait == Wait::ForDevice && !write.is_free);
             let wait = if is_behind { Wait::InLine } else { Wait::None };
-            writes.insert(number, Write { arrived: Instant::now(), sent: None, wait });
+            writes.insert(number, Write { arrived: Instant::now(), sent: None, wait, is_free: false });
             false
         });
         Place { order: self, device: device.to_owned(), line, number, has_missed_turn: AtomicBool::default() }
@@ -71,12 +78,21 @@ impl Place<'_> {
     /// Notes that the write waits for its device. All writes behind it then wait too.
     pub(crate) fn set_waiting(&self) {
         self.line.send_if_modified(|writes| {
+            if writes.get(&self.number).is_some_and(|write| write.is_free) {
+                return false;
+            }
             for (number, write) in writes.range_mut(self.number..) {
                 write.wait =
                     write.wait.max(if *number == self.number { Wait::ForDevice } else { Wait::InLine });
             }
             false
         });
+    }
+
+    /// Notes that the device will not come. The search for a deleted device takes a second, so writes that took turns for
+    /// it would pile up, and time out.
+    pub(crate) fn free_line(&self) {
+        self.line.send_modify(|writes| writes.values_mut().for_each(|write| write.is_free = true));
     }
 
     pub(crate) fn set_sent(&self) {
@@ -87,7 +103,15 @@ impl Place<'_> {
 
     /// Returns true if an earlier write has waited, and has not ended.
     pub(crate) fn is_behind_a_wait(&self) -> bool {
-        self.line.borrow().range(..self.number).any(|(_, write)| write.wait != Wait::None)
+        self.ahead(&self.line.borrow()).any(|write| write.wait != Wait::None)
+    }
+
+    /// Returns the writes that go before this one. A free write has only free ones before it.
+    fn ahead<'w>(
+        &self,
+        writes: &'w BTreeMap<u64, Write>,
+    ) -> impl DoubleEndedIterator<Item = &'w Write> + use<'w> {
+        writes.range(..self.number).map(|(_, write)| write).filter(|write| !write.is_free)
     }
 
     /// Waits until the write may go to a hub. Returns false after `limit`.
@@ -118,11 +142,9 @@ impl Place<'_> {
         }
         let writes = self.line.borrow();
         let arrived = writes.get(&self.number)?.arrived;
-        match writes.range(..self.number).next_back() {
+        match self.ahead(&writes).next_back() {
             None => Some(arrived),
-            Some((_, earlier)) => {
-                Some(earlier.sent? + arrived.saturating_duration_since(earlier.arrived) / 2)
-            }
+            Some(earlier) => Some(earlier.sent? + arrived.saturating_duration_since(earlier.arrived) / 2),
         }
     }
 }

@@ -1,32 +1,47 @@
 //! The places of a bulk change's twin writes in the lines of their devices. See [`crate::write_order`].
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use parking_lot::Mutex;
 
 use super::format::BulkItem;
-use crate::write_order::{Place, WriteOrder};
+use crate::write_order::{Place, TURN_WAIT_MAX, WriteOrder};
 
 /// One place for each device. It also stands for the twins of the device's modules.
-pub(super) struct Places<'a>(Mutex<BTreeMap<&'a str, Place<'a>>>);
+pub(super) struct Places<'a>(Mutex<BTreeMap<&'a str, Arc<Place<'a>>>>);
 
 impl<'a> Places<'a> {
     pub(super) fn take(order: &'a WriteOrder, items: &'a [BulkItem]) -> Self {
         let writes = items.iter().filter(|item| item.writes_only_twin());
         let devices = BTreeSet::from_iter(writes.map(|item| item.device.as_str()));
-        let places = BTreeMap::from_iter(devices.into_iter().map(|device| (device, order.join(device))));
-        // The lookup of one item can take seconds, as at a hub that hangs. Writes to the other devices must not wait for it.
-        places.values().for_each(Place::set_sent);
-        Self(Mutex::new(places))
+        let places = devices.into_iter().map(|device| (device, Arc::new(order.join(device))));
+        Self(Mutex::new(places.collect()))
+    }
+
+    fn of(&self, item: &BulkItem) -> Option<Arc<Place<'a>>> {
+        self.0.lock().get(item.device.as_str()).cloned()
     }
 
     pub(super) fn set_waiting(&self, item: &BulkItem) {
-        self.0.lock().get(item.device.as_str()).inspect(|place| place.set_waiting());
+        self.of(item).inspect(|place| place.set_waiting());
     }
 
-    pub(super) fn is_behind_a_wait(&self, item: &BulkItem) -> bool {
-        item.writes_only_twin()
-            && self.0.lock().get(item.device.as_str()).is_some_and(Place::is_behind_a_wait)
+    pub(super) fn free_line(&self, item: &BulkItem) {
+        self.of(item).inspect(|place| place.free_line());
+    }
+
+    /// Returns false if the item may not go yet. It does not wait behind a wait, because the other items would wait too.
+    ///
+    /// The item counts as sent from here on. The search for another item can take seconds at a hub that hangs, and writes
+    /// to this device must not wait for that.
+    pub(super) async fn take_turn(&self, item: &BulkItem) -> bool {
+        let Some(place) = self.of(item).filter(|_| item.writes_only_twin()) else { return true };
+        let has_turn = !place.is_behind_a_wait() && place.turn(TURN_WAIT_MAX).await;
+        if has_turn {
+            place.set_sent();
+        }
+        has_turn
     }
 
     pub(super) fn leave(&self, item: &BulkItem) {

@@ -1,7 +1,5 @@
 //! Forwards a single twin write in its turn. See [`crate::write_order`].
 
-use std::time::Duration;
-
 use berth_azure::id::DeviceId;
 use http::Response;
 use tokio::time::Instant;
@@ -11,10 +9,7 @@ use crate::body::Payload;
 use crate::error::GatewayError;
 use crate::proxy::{BufferedRequest, Proxy};
 use crate::route::Route;
-use crate::write_order::out_of_turn_error;
-
-/// After this wait for its turn, a write looks its device up again. An older answer could name a hub that the device has left.
-const TURN_WAIT_MAX: Duration = Duration::from_secs(1);
+use crate::write_order::{TURN_WAIT_MAX, out_of_turn_error};
 
 impl Proxy {
     pub(super) async fn forward_twin_write(
