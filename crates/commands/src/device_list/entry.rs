@@ -51,6 +51,8 @@ pub(crate) struct Device<'a> {
     pub(crate) has_parent: bool,
     /// The record has fields that only Azure writes, so the device exists under this ID.
     pub(crate) is_from_azure: bool,
+    /// Its hub and status are Azure's too. A hub's own record names no hub, and Cosmos DB has a user's documents.
+    pub(crate) has_azure_state: bool,
     /// The record has an error code or message.
     pub(crate) has_error: bool,
     /// The record is from the error log of an import job.

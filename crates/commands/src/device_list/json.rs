@@ -479,6 +479,8 @@ pub(super) fn parse<'a>(
         (device.evidence_source, device.evidence_time) = (source, time);
     }
     device.is_from_azure = object.is_hub || device.origin == Origin::Dps;
+    device.has_azure_state =
+        !object.is_cosmos && (device.origin == Origin::Dps || (object.is_hub && device.hub.is_empty()));
     object.note_errors(&mut device);
     if object.has(Field::Twin) {
         device.tags = object.child(Field::Twin, "twin")?.get(Field::Tags).or(device.tags);

@@ -92,7 +92,7 @@ impl ImportSource {
                     "--label-tag needs a hub export or JSON from `az`, but {name} has no twin tags; omit the flag"
                 )));
             }
-            (is_from_azure, lists_labels) = (first.is_from_azure, first.lists_labels);
+            (is_from_azure, lists_labels) = (first.has_azure_state, first.lists_labels);
             let needs_hub = match first.origin {
                 Origin::Hub => first.hub.is_empty(),
                 Origin::IdList => args.scope.is_none(),

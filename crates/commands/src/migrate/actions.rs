@@ -67,7 +67,7 @@ pub(super) struct CompleteArgs {
     #[command(flatten)]
     pub(super) step: StepArgs,
     /// Maximum number of members that have not settled or, in a rollback, returned; they are recorded as
-    /// stragglers, and lose their queued messages if they move later; revoked members do not count
+    /// stragglers, and lose their queued messages and modules if they move later; revoked members do not count
     #[arg(long, value_name = "DEVICES", default_value_t = 0)]
     pub(super) stragglers: u64,
 }

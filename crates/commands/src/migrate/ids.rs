@@ -130,7 +130,7 @@ impl IdList {
     }
 
     pub(crate) fn is_stdin(&self) -> bool {
-        matches!(&self.source, IdSource::File(file) if file.path == Path::new("-"))
+        matches!(&self.source, IdSource::File(file) if ["-", "/dev/stdin"].map(Path::new).contains(&&*file.path))
     }
 
     /// Names a line or an argument in messages.
