@@ -95,7 +95,7 @@ impl Merge<'_> {
         if self.is_partial && (old.is_none() || key.old.keeps(key.initial, key.old_save)) {
             return None;
         }
-        if self.is_partial && old == key.initial && key.old_save == Save::Unclear {
+        if self.is_partial && is_initial(old, key.initial) && key.old_save == Save::Unclear {
             *has_conflict = true;
             return None;
         }
@@ -117,7 +117,7 @@ impl Merge<'_> {
         }
         let may_be_initial = match self.initial {
             None => !key.current.is_rewritten() || key.current_save == Save::Unclear,
-            Some(_) => key.initial == Some(current) && key.current_save == Save::Unclear,
+            Some(_) => is_initial(Some(current), key.initial) && key.current_save == Save::Unclear,
         };
         *has_conflict |= old.is_some() && (may_be_initial || self.is_partial);
         None
@@ -132,6 +132,22 @@ impl Merge<'_> {
             return key.current.names().all(|name| self.is_untouched(key.child(name)));
         }
         key.current.keeps(key.initial, key.current_save)
+    }
+}
+
+/// Compares numbers by value, because an app in JavaScript saves `300.0` as `300`.
+fn is_initial(value: Option<&Value>, initial: Option<&Value>) -> bool {
+    match (value, initial) {
+        (Some(Value::Number(a)), Some(Value::Number(b))) if a.is_f64() || b.is_f64() => {
+            a.as_f64() == b.as_f64()
+        }
+        (Some(Value::Array(a)), Some(Value::Array(b))) => {
+            a.len() == b.len() && a.iter().zip(b).all(|(a, b)| is_initial(Some(a), Some(b)))
+        }
+        (Some(Value::Object(a)), Some(Value::Object(b))) => {
+            a.len() == b.len() && a.iter().all(|(name, a)| is_initial(Some(a), b.get(name)))
+        }
+        _ => value == initial,
     }
 }
 
@@ -186,7 +202,7 @@ impl<'a> Node<'a> {
 
     /// Returns true if the value is the initial one, and nobody has chosen it.
     fn keeps(self, initial: Option<&Value>, save: Save) -> bool {
-        self.value == initial && (!self.is_rewritten() || save == Save::Whole)
+        is_initial(self.value, initial) && (!self.is_rewritten() || save == Save::Whole)
     }
 
     /// A twin is created at version 1, so a later version shows a write, even of the same value.
