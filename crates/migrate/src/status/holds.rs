@@ -126,7 +126,7 @@ impl Holds {
                 let advice = migration.accept_advice(unchecked);
                 (
                     unchecked,
-                    format!("{failure}; it shows the command once it has; to skip that, run {advice}"),
+                    format!("{failure}; the command appears after that check; to skip it, run {advice}"),
                 )
             }
             _ => return None,

@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use berth_azure::hub::QUEUED_CONDITION;
+use berth_core::hop::Health;
 use berth_core::risk::{RiskKind, RiskKinds};
 use berth_core::{Hub, HubNo, MigrationNo, Scope, ScopeNo};
 use berth_reconcile::{FailureCause, GroupRow, HubRefusal, MODULES_QUERY, QueryError, QueryResult};
@@ -57,6 +58,20 @@ impl Gap {
     pub(super) fn withholds(&self) -> bool {
         self.error.cause.is_temporary()
             || self.error.cause == FailureCause::HubRefused(HubRefusal::OutOfMessages)
+    }
+
+    /// Says what is unread, and what the operator can do about the hub.
+    pub(super) fn describe(&self) -> String {
+        let remedy = match self.error.cause {
+            FailureCause::HubRefused(HubRefusal::OutOfMessages) => {
+                format!("; {}", Health::OutOfMessages.remedy())
+            }
+            FailureCause::Unavailable if self.error.is_from_azure => {
+                "; if the hub is lost, mark it with `berth hub offline`".to_owned()
+            }
+            _ => String::new(),
+        };
+        format!("Berth has not checked {}: {}{remedy}", self.facts, self.error.problem)
     }
 }
 
@@ -176,6 +191,10 @@ impl MoveSurvey<'_> {
         pointings: &[Pointing<'_>],
         losses: &mut Vec<Loss>,
     ) -> QueryResult<()> {
+        // The operator has given this hub up. Its outage would otherwise block the moves of all other hubs.
+        if self.snapshot.topology().is_offline(hub) {
+            return Err(QueryError::permanent("the hub is offline"));
+        }
         let (query, text) = match kind {
             RiskKind::Modules => (PlanQuery::Modules, MODULES_QUERY.to_owned()),
             RiskKind::IotEdge => {

@@ -9,7 +9,7 @@ use berth_core::risk::{RiskKind, RiskKinds};
 use berth_proto::{internal as peer, v1};
 use futures_util::future::{OptionFuture, join_all};
 
-use super::group_losses::{GroupLosses, Pointing};
+use super::group_losses::{Gap, GroupLosses, Pointing};
 use super::sample::{describe, sample_members};
 use super::{Member, MoveSurvey};
 use crate::moves::Moves;
@@ -104,7 +104,7 @@ impl MoveSurvey<'_> {
             unread_members: members.iter().filter(is_unread).map(|member| member.device.clone()).collect(),
             unread_hubs: gaps.iter().map(|gap| gap.hub).collect(),
             has_sample: members.iter().all(|member| !member.has_gap),
-            failure: failure.map(|gap| format!("Berth has not checked {}: {}", gap.facts, gap.error.problem)),
+            failure: failure.map(Gap::describe),
             took: self.term.clock.monotonic().saturating_sub(started_at),
         }
     }

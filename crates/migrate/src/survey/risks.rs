@@ -91,9 +91,8 @@ impl MoveSurvey<'_> {
         // Berth checks any other member later, but it cannot hold a group that was pointed on the strength of this plan.
         if let Some(gap) = of_groups.gaps.iter().find(|gap| gap.withholds()) {
             let text = format!(
-                "Berth has not checked {}: {}; plan again in a few seconds, or start the migration, whose status shows the \
-                 command after a longer check",
-                gap.facts, gap.error.problem
+                "{}; a migration keeps trying, and its status shows the command after that check",
+                gap.describe()
             );
             risks.push(Risk { accept: RiskKind::NotChecked.into(), ..Risk::new(RiskKind::NotChecked, text) });
         }

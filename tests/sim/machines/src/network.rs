@@ -98,7 +98,18 @@ pub(crate) struct Network {
 impl Network {
     pub(crate) fn new(seed: u64) -> Self {
         let (now, conditions, pipes, busy, ports, effects, taps) = Default::default();
-        Self { seed, now, conditions, pipes, busy, ports, effects, taps, jitter: 2 * TURN, sent: Arc::default() }
+        Self {
+            seed,
+            now,
+            conditions,
+            pipes,
+            busy,
+            ports,
+            effects,
+            taps,
+            jitter: 2 * TURN,
+            sent: Arc::default(),
+        }
     }
 
     /// Starts a connection. Returns the pipe that the caller reads.
