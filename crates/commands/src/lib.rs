@@ -10,6 +10,7 @@
 //! read.
 //!
 //! `drill` and `discover` call Azure themselves. A drill finds what to remove by its name alone, so it keeps no state.
+#![cfg_attr(not(test), deny(clippy::disallowed_methods))]
 
 mod apply;
 pub mod atomic_file;

@@ -221,6 +221,7 @@ fn ids_from_stdin(args: &LookupArgs, warnings: Warnings) -> mpsc::Receiver<Resul
         } else {
             Purpose::DeviceIds
         });
+        #[expect(clippy::disallowed_methods, reason = "a simulated command has no stdin")]
         std::thread::spawn(move || {
             if let Err(error) = read_ids(options, warnings, &batches) {
                 let failure = Failure::refused(format!("cannot read IDs from stdin: {error}"));

@@ -21,7 +21,7 @@ pub(crate) async fn read_yes() -> bool {
         stdin if stdin.is_terminal() => stdin.lines().next(),
         _ => BufReader::new(File::open(TERMINAL).ok()?).lines().next(),
     };
-    let answer = tokio::task::spawn_blocking(read).await;
+    let answer = berth_host::spawn_blocking(read).await;
     let answer = answer.ok().flatten().and_then(Result::ok).unwrap_or_default();
     matches!(answer.trim().to_ascii_lowercase().as_str(), "y" | "yes")
 }

@@ -21,6 +21,7 @@ impl Spool {
     pub(crate) fn start([file, reader]: [File; 2], mut out: Box<dyn Write + Send>) -> Self {
         let (writes, lengths) = mpsc::sync_channel(WRITES_AHEAD_MAX);
         let (report, results) = mpsc::sync_channel(1);
+        #[expect(clippy::disallowed_methods, reason = "only a flush waits for this thread, and it blocks")]
         std::thread::spawn(move || {
             let mut offset = 0;
             for length in lengths {

@@ -145,7 +145,7 @@ impl Proxy {
             self.missed_ids.forget(device);
             return found.await;
         }
-        self.missed_ids.search(device, search.arrived.into(), search.deadline, found).await
+        self.missed_ids.search(device, search.arrived, search.deadline, found).await
     }
 
     /// A search needs no permit if there is only one hub, or for a message, which the credit of its link limits.

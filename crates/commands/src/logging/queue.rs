@@ -34,6 +34,7 @@ impl LogQueue {
     pub(super) fn start(out: impl Write + Send + 'static) -> Arc<Self> {
         let queue = Arc::new(Self::default());
         let drained = Arc::clone(&queue);
+        #[expect(clippy::disallowed_methods, reason = "no call waits for this thread")]
         std::thread::spawn(move || drained.drain(out));
         queue
     }

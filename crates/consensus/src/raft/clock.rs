@@ -18,7 +18,7 @@ pub trait Clock: Send + Sync + 'static {
     }
 
     /// Returns the time against which the waits for Azure are limited. It must not jump ahead, because calls in flight
-    /// would then time out. A test's clock falls behind while a busy machine keeps the test from running.
+    /// would then time out. A test's clock can stop it, to hold an answer of Azure for as long as it likes.
     fn instant(&self) -> Instant {
         Instant::now()
     }
