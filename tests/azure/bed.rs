@@ -1,4 +1,4 @@
-//! A test bed of one Berth node and the Azure emulator, connected over TCP.
+//! A test bed of one Berth node and the Azure emulator, on a simulated machine.
 //!
 //! By default the emulator enforces Azure's documented quotas. Both share a clock that advances whenever the
 //! node sleeps, so a sweep of several hours takes seconds and still respects the quotas.
@@ -24,8 +24,6 @@ use berth_server::config::{AzureConfig, AzureSettings, Settings};
 use berth_server::run::Dependencies;
 use berth_tests::emulator::{DPS_POLICY, EmulatorBuilder, HUB_POLICY};
 use berth_tests::node::{NodeBuilder, RunningNode, free_address};
-use berth_tests::process::WAIT_TIMEOUT;
-use futures_util::future::join_all;
 use tempfile::TempDir;
 
 use self::clock::{BedClock, NodeClock};
@@ -49,10 +47,10 @@ pub(super) const HUBS: [&str; 4] = [
 pub(super) const HOOK_SECRET: &str = "a-secret-that-only-dps-knows";
 /// Bearer token for Azure Resource Manager.
 pub(super) const ARM_TOKEN: &str = "owner-token";
-/// The node rests after this many samples without a change.
-const QUIET_SAMPLES: u32 = 4;
+/// The node rests if it neither calls Azure nor writes for this long. That covers a call with a TLS handshake.
+const QUIET_TIME: Duration = Duration::from_millis(12);
 const QUERY_LAG_MS: u64 = 1_400;
-/// Measured in real time.
+/// Jumps of the time of day do not count.
 pub(super) const SWEEP_TIMEOUT: Duration = Duration::from_secs(600);
 
 pub(super) struct AzureBed {
@@ -176,7 +174,7 @@ impl AzureBed {
         std::fs::write(&hook_secret, HOOK_SECRET).unwrap();
         std::fs::write(&authorities, azure.ca_pem()).unwrap();
         let settings = Settings {
-            // Some tests call the node after it has stopped. On its own IP, no node of another test can answer.
+            // A restarted node keeps its address.
             listen: Some(free_address()),
             // Disable scheduled sweeps, which a clock jump would trigger in the middle of a test.
             azure: AzureSettings {
@@ -271,10 +269,7 @@ impl AzureBed {
 
     /// Runs a command. Returns its exit code, and what it has printed to both streams.
     pub(super) async fn try_berth(&self, line: &str) -> (u8, String) {
-        let mut line = format!("berth {line} --endpoints {}", self.node.endpoint());
-        if !line.contains("--timeout") {
-            line += &format!(" --timeout {}s", WAIT_TIMEOUT.as_secs());
-        }
+        let line = format!("berth {line} --endpoints {}", self.node.endpoint());
         let words = Vec::from_iter(line.split_whitespace().map(str::to_owned));
         let path = self.dir.path().join("terminal");
         let terminal = File::create(&path).unwrap();
@@ -343,30 +338,14 @@ impl AzureBed {
     /// Waits until the node has done the work that is due, so that Azure's call count and the log rest.
     pub(super) async fn rest(&self) {
         let _hold = self.clock.hold();
-        let mut quiet = 0;
-        let mut previous = None;
-        while quiet < QUIET_SAMPLES {
-            tokio::time::sleep(Duration::from_millis(3)).await;
-            if quiet == 1 {
-                self.visit_other_threads().await;
+        let work = || (self.azure.calls(), self.node.raft().status().last_index);
+        loop {
+            let before = work();
+            tokio::time::sleep(QUIET_TIME).await;
+            if work() == before {
+                return;
             }
-            let status = self.node.raft().status();
-            let sample = Some((self.azure.calls(), status.last_index));
-            let is_quiet = sample == previous && status.applied.map(|id| id.index) == status.last_index;
-            quiet = if is_quiet { quiet + 1 } else { 0 };
-            previous = sample;
         }
-    }
-
-    /// Waits for the node's reads of keys, scans and proposals. On a busy machine, their threads can lag behind the test's.
-    async fn visit_other_threads(&self) {
-        // A load joins the read of that file that is in progress.
-        let hosts = HUBS.iter().chain([&DPS, &SECOND_DPS]);
-        join_all(hosts.map(async |host| KeySource::File(self.dir.path().join(host)).load().await)).await;
-        berth_edge::scan_pool::run(|| ()).await.unwrap();
-        let (visit, visited) = tokio::sync::oneshot::channel::<()>();
-        self.node.raft().spawn("visit", berth_edge::tasks::Task::essential(async move { drop(visit) }));
-        let _ = visited.await;
     }
 
     /// Lets hub queries catch up with the changes so far.

@@ -46,17 +46,28 @@ fn kept_cases_keep_the_invariants() {
     check_kept::<Case>(include_str!("fleet/kept.txt"));
 }
 
+#[test]
+fn seed_decides_the_trace() {
+    if !berth_sim::IS_DETERMINISTIC {
+        return println!("SKIPPED: a replay needs `--cfg tokio_unstable` in RUSTFLAGS");
+    }
+    let first = berth_tests::seeds::number("BERTH_SEED").unwrap_or(0);
+    let runs = berth_tests::seeds::number("BERTH_RUNS").unwrap_or(2);
+    for seed in first..first + runs {
+        let reports = run_all(&[Case::generate(seed), Case::generate(seed)]);
+        let [first, second] =
+            [0, 1].map(|run| Vec::from_iter(reports[run].events.iter().zip(&reports[run].trace)));
+        first.iter().zip(&second).for_each(|(first, second)| assert_eq!(first, second, "seed {seed}"));
+        assert!(!first.is_empty() && first.len() == second.len(), "seed {seed}");
+    }
+}
+
 impl Model for Case {
     type Report = Report;
 
     const TEST: &str = "fleet::random";
     const RUNS: u64 = 40;
     const COVERING_RUNS: u64 = 120;
-
-    /// Cases spend much of their time waiting for the node to rest.
-    fn threads() -> usize {
-        6
-    }
 
     fn generate(seed: u64) -> Self {
         case::generate(seed).current()
@@ -84,7 +95,6 @@ impl Model for Case {
         report.violation.is_some()
     }
 
-    /// Timing is not replayed, so each case gets two tries.
     fn shrink(seed: u64, failure: &Report) -> (Self, Report) {
         let invariant = |report: &Report| report.violation.as_ref().map(|(invariant, _)| *invariant);
         let mut tree = case::generate(seed);
@@ -96,13 +106,12 @@ impl Model for Case {
                 has_next = tree.simplify();
                 continue;
             }
-            let reports = run_all(&[case.clone(), case.clone()]);
-            match reports.into_iter().find(|report| invariant(report) == invariant(failure)) {
-                Some(report) => {
-                    smallest = (case, report);
-                    has_next = tree.simplify();
-                }
-                None => has_next = tree.complicate(),
+            let report = case.run();
+            if invariant(&report) == invariant(failure) {
+                smallest = (case, report);
+                has_next = tree.simplify();
+            } else {
+                has_next = tree.complicate();
             }
         }
         smallest

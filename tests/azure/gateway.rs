@@ -175,7 +175,7 @@ pub(crate) async fn send(
     use http_body_util::BodyExt as _;
     let query = Some("api-version=2021-04-12");
     let relay = Relay::new("test", method, path, query, headers, Bytes::from(body.to_owned()));
-    match app.relay(&relay, Duration::from_secs(300)).await {
+    match app.relay(&relay, Duration::from_secs(60)).await {
         Ok(response) => {
             let (head, body) = response.into_parts();
             let body = body.collect().await.unwrap().to_bytes();
@@ -430,7 +430,6 @@ async fn gateway_serves_its_certificate() {
 async fn shutdown_drains_calls_in_flight() {
     let test = GatewayTest::start().await;
     test.add_connected("a-", HUBS[0], 1).await;
-    // Long enough to observe the call in flight on a busy machine.
     let behaviour = Behaviour::Slow { ms: 5_000 };
     test.bed.run(Command::Behave { device: "a-000000".to_owned(), behaviour }).await;
     let GatewayTest { bed, gateway, app } = test;

@@ -1,4 +1,4 @@
-//! Tests of Berth against the Azure emulator, over TCP and TLS.
+//! Tests of Berth against the Azure emulator, on a simulated machine.
 //!
 //! This file runs `berth-azure` through the same scenario as the official Azure SDKs. The client and the
 //! emulator share no code.

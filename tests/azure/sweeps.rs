@@ -18,7 +18,6 @@ use berth_client::v1::{DriftClass, SweepState};
 use berth_emulator::{Clock, Command};
 use berth_sim::{apply, simulated};
 use berth_tests::emulator::Devices;
-use tokio::time::Instant;
 
 use crate::bed::{AzureBed, DPS, HUBS, SCOPE, SWEEP_TIMEOUT, device, emulator, fail, ids};
 
@@ -149,16 +148,8 @@ async fn sweep_finds_exactly_the_injected_drift() {
     assert_eq!((plan.plan.len(), plan.sweep), (4, None));
     assert!(plan.calls >= u64::from(devices) / 1_000, "{}", plan.calls);
 
-    let start = Instant::now();
-    let mut sweep = bed.sweep(v1::StartSweepRequest::default()).await;
-    // On a busy machine the clock can jump past the deadline of a query in flight. The next sweep repeats the
-    // query.
-    while sweep.unverified > 0 {
-        let next = bed.sweep(v1::StartSweepRequest::default()).await;
-        let (repaired, adopted) = (sweep.repaired + next.repaired, sweep.adopted + next.adopted);
-        sweep = v1::Sweep { repaired, adopted, ..next };
-    }
-    println!("{devices} devices in {:?}: {sweep:?}", start.elapsed());
+    let sweep = bed.sweep(v1::StartSweepRequest::default()).await;
+    assert_eq!(sweep.unverified, 0);
     assert_eq!(sweep.state(), SweepState::Completed, "{:?}", sweep.problems);
     assert_eq!(bed.drift().await, expected);
     let per_kind = u64::from(PER_KIND);

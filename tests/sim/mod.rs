@@ -58,11 +58,6 @@ impl Model for Case {
     const RUNS: u64 = 8;
     const COVERING_RUNS: u64 = 100;
 
-    /// A case waits for its disks for about half of its time.
-    fn threads() -> usize {
-        2 * std::thread::available_parallelism().unwrap().get()
-    }
-
     fn generate(seed: u64) -> Self {
         Self::generate(seed)
     }

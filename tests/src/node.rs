@@ -183,6 +183,8 @@ impl RunningNode {
         Box::pin(async move {
             let state = self.directory().newest();
             stop(self.node.take().unwrap()).await;
+            // An aborted task holds the data directory until its next turn. In a simulation, a start would block that turn.
+            tokio::time::sleep(std::time::Duration::from_millis(1)).await;
             self.check.end(&state);
             self.builder.clone()
         })

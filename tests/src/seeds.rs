@@ -18,7 +18,6 @@ pub trait Model: Display + Sized + Sync {
     /// A run of this many seeds must pass [`Self::check_coverage`]. A longer one continues after a failure, and shrinks none.
     const COVERING_RUNS: u64;
 
-    fn threads() -> usize;
     fn generate(seed: u64) -> Self;
     fn parse(line: &str) -> Self;
     fn run(&self) -> Self::Report;
@@ -92,11 +91,13 @@ fn run_until<M: Model>(cases: &[M], stops: impl Fn(&M::Report) -> bool + Sync) -
             }
         }
     };
-    std::thread::scope(|scope| (0..M::threads()).for_each(|_| drop(scope.spawn(work))));
+    // A case waits for its disks for about half of its time.
+    let threads = 2 * std::thread::available_parallelism().unwrap().get();
+    std::thread::scope(|scope| (0..threads).for_each(|_| drop(scope.spawn(work))));
     reports.into_iter().map_while(OnceLock::into_inner).collect()
 }
 
-fn number(variable: &str) -> Option<u64> {
+pub fn number(variable: &str) -> Option<u64> {
     let text = std::env::var(variable).ok()?;
     Some(text.parse().unwrap_or_else(|_| panic!("{variable} is `{text}`; set it to a whole number")))
 }

@@ -1,8 +1,7 @@
-//! The one clock of a test bed. The load of the machine must not decide a test, so it differs from real time:
+//! The time of day of a test bed. It runs with the simulated machine's clock, with two exceptions:
 //!
-//! - It runs only as fast as the test's runtime gets its turns. A starved test sees no timeout and no expiry.
-//! - The time of day stands still while a test waits for the node to rest, so no timer starts new work meanwhile.
-//! - A test can make the time of day jump. That ends no time limit.
+//! - It stands still while a test waits for the node to rest, so no timer starts new work meanwhile.
+//! - A test can make it jump. That ends no time limit.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,11 +12,10 @@ use berth_emulator::{Clock, Time, WaitFuture, WallClock};
 use berth_sim::{apply, simulated};
 use futures_util::future::BoxFuture;
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-const TICK: Duration = Duration::from_millis(25);
-/// A late tick counts for only this long.
-const TICK_MAX: Duration = Duration::from_millis(50);
+/// What a skipped sleep still takes. Without it, a node that polls would keep all other timers from firing.
+const SKIP: Duration = Duration::from_millis(1);
 
 #[derive(Clone)]
 pub struct BedClock {
@@ -27,27 +25,19 @@ pub struct BedClock {
 }
 
 struct State {
-    ticked_at: Instant,
-    /// The running time at that tick.
-    running: Duration,
-    /// The time of day at that tick.
+    set_at: Instant,
+    /// The time of day at `set_at`.
     time: Time,
     holds: u32,
 }
 
 impl State {
-    fn since_tick(&self) -> Duration {
-        self.ticked_at.elapsed().min(TICK_MAX)
-    }
-
     fn now(&self) -> Time {
-        if self.holds > 0 { self.time } else { self.time.plus(self.since_tick()) }
+        if self.holds > 0 { self.time } else { self.time.plus(self.set_at.elapsed()) }
     }
 
-    fn tick(&mut self) {
-        self.time = self.now();
-        self.running += self.since_tick();
-        self.ticked_at = Instant::now();
+    fn set_holds(&mut self, holds: u32) {
+        *self = Self { set_at: Instant::now(), time: self.now(), holds };
     }
 }
 
@@ -56,37 +46,21 @@ pub struct Hold<'a>(&'a BedClock);
 
 impl Drop for Hold<'_> {
     fn drop(&mut self) {
-        self.0.state.send_modify(|state| {
-            state.tick();
-            state.holds -= 1;
-        });
+        self.0.state.send_modify(|state| state.set_holds(state.holds - 1));
     }
 }
 
 impl BedClock {
-    /// The clock runs until the current runtime stops.
     pub fn start() -> Self {
+        assert!(berth_host::is_simulated(), "mark the test with `#[apply(simulated!)]`");
         let started = Instant::now();
-        let state =
-            State { ticked_at: started, running: Duration::ZERO, time: WallClock::new().now(), holds: 0 };
-        let clock = Self { started, state: Arc::new(watch::Sender::new(state)) };
-        let weak = Arc::downgrade(&clock.state);
-        tokio::spawn(async move {
-            while let Some(state) = weak.upgrade() {
-                state.send_if_modified(|state| {
-                    state.tick();
-                    false
-                });
-                sleep(TICK).await;
-            }
-        });
-        clock
+        let state = State { set_at: started, time: WallClock::new().now(), holds: 0 };
+        Self { started, state: Arc::new(watch::Sender::new(state)) }
     }
 
     pub fn hold(&self) -> Hold<'_> {
         self.state.send_if_modified(|state| {
-            state.tick();
-            state.holds += 1;
+            state.set_holds(state.holds + 1);
             false
         });
         Hold(self)
@@ -115,11 +89,10 @@ impl Clock for BedClock {
     }
 }
 
-/// Tokens expire by the time of day, and calls time out by the running time.
+/// Tokens expire by the time of day, and calls time out by the machine's clock.
 impl ClientClock for BedClock {
     fn elapsed(&self) -> Duration {
-        let state = self.state.borrow();
-        state.running + state.since_tick()
+        self.started.elapsed()
     }
 
     fn since_epoch(&self) -> Duration {
@@ -131,16 +104,11 @@ impl ClientClock for BedClock {
     }
 
     fn pause(&self, length: Duration) -> BoxFuture<'static, ()> {
-        self.until(self.elapsed() + length)
+        Box::pin(sleep(length))
     }
 
     fn until(&self, at: Duration) -> BoxFuture<'static, ()> {
-        let clock = self.clone();
-        Box::pin(async move {
-            while clock.elapsed() < at {
-                sleep(at.saturating_sub(clock.elapsed())).await;
-            }
-        })
+        Box::pin(sleep_until(self.started + at))
     }
 }
 
@@ -160,14 +128,10 @@ impl raft::Clock for NodeClock {
         self.clock.since_epoch()
     }
 
-    fn instant(&self) -> Instant {
-        self.clock.started + self.clock.elapsed()
-    }
-
     fn sleep(&self, time: Duration) -> BoxFuture<'_, ()> {
         if self.skips_sleeps {
             self.clock.advance(time);
-            return Box::pin(sleep(Duration::from_millis(1)));
+            return self.clock.pause(SKIP);
         }
         self.clock.wait_until(self.clock.now().plus(time))
     }
@@ -179,12 +143,11 @@ impl raft::Clock for NodeClock {
 
 #[apply(simulated!)]
 async fn starved_test_sees_no_timeout() {
-    let clock: Arc<dyn raft::Clock> = Arc::new(NodeClock { clock: BedClock::start(), skips_sleeps: false });
     let starved = async {
-        std::thread::sleep(8 * TICK_MAX);
-        sleep(TICK).await;
+        std::thread::sleep(Duration::from_millis(100));
+        sleep(SKIP).await;
     };
-    assert!(clock.timeout(6 * TICK_MAX, starved).await.is_ok());
+    assert!(timeout(Duration::from_millis(50), starved).await.is_ok());
 }
 
 #[apply(simulated!)]
@@ -192,5 +155,5 @@ async fn hold_stops_the_time_of_day_but_no_time_limit() {
     let clock = BedClock::start();
     let node: Arc<dyn raft::Clock> = Arc::new(NodeClock { clock: clock.clone(), skips_sleeps: false });
     let _hold = clock.hold();
-    assert!(node.timeout(TICK_MAX, node.sleep(TICK)).await.is_err());
+    assert!(node.timeout(Duration::from_secs(2), node.sleep(Duration::from_secs(1))).await.is_err());
 }

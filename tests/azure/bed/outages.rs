@@ -74,7 +74,7 @@ impl AzureBed {
         self.within(10, async || self.twin_of_member(id).await == state).await;
     }
 
-    /// Runs a command that waits for the node's clock. Its own pauses take real time, so real time limits the wait.
+    /// Runs a command that waits for the node's clock. Jumps do not shorten its own pauses, so they do not count towards the limit.
     pub async fn try_berth_in_time(&self, line: &str) -> (u8, String) {
         tokio::select! {
             result = self.try_berth(line) => result,

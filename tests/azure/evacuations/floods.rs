@@ -11,7 +11,6 @@ use tokio::task::JoinSet;
 use crate::bed::migration::MigrationTest;
 use crate::bed::{AzureBed, HUBS, emulator, ids};
 
-/// A flood takes the budget that the move leaves. At higher quotas, a busy machine slows the move enough to leave some.
 const QUOTA_FACTOR: u32 = 1;
 const OPERATIONS_PER_SECOND: u64 = 10 * QUOTA_FACTOR as u64;
 /// A flood repeats no device, so the leader cannot answer it from its cache.

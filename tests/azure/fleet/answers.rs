@@ -13,7 +13,7 @@ use crate::bed::{AzureBed, HUBS};
 use crate::{KEY, gateway};
 
 const PROMPT_SECONDS: u64 = 10;
-/// The gateway waits in real time. With this deadline, it answers instead of waiting a second.
+/// No jump shortens a wait of the gateway. With this deadline, it answers instead of waiting a second.
 const HASTY_MS: u64 = 900;
 const PATIENT_MS: u64 = 50_000;
 

@@ -416,8 +416,7 @@ async fn register_beside(event: Command) -> String {
     fleet.bed.run(Command::Disconnect { hub: A.to_owned(), device: device.id.to_owned() }).await;
     fleet.firmware(device).begin(None).await.unwrap();
     let assigned = || fleet.assignment(device).filter(|record| record.status == "assigned");
-    // On a starved machine, the hook's first read can time out, and the member then stays uninstructed.
-    eventually(async || (is_instructed() || assigned().is_some()).then_some(())).await.unwrap();
+    eventually(async || is_instructed().then_some(())).await.unwrap();
     fleet.bed.run(event).await;
     let hub = eventually(async || assigned()).await.unwrap().hub.unwrap();
     fleet.stop().await;

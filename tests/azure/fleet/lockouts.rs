@@ -15,7 +15,7 @@ use crate::bed::device;
 use crate::gateway;
 use crate::ledger::Event;
 
-/// The gateway waits in real time for a hub that is down, and for a moving device.
+/// The gateway waits this long for a hub that is down, and for a moving device.
 const TIMEOUT_MS: u64 = 3_000;
 
 /// When a device is closed, in the outage that ends a case.
@@ -106,7 +106,7 @@ impl Fleet {
             {
                 return;
             }
-            // The gateway repeats a check in real time.
+            // No jump makes the gateway repeat a check.
             tokio::time::sleep(std::time::Duration::from_millis(500)).await;
             self.pass(6).await;
         }

@@ -52,16 +52,9 @@ fn assert_kinds(output: &str, expected: &[&str]) {
 }
 
 impl Fleet {
-    /// Runs a command that must succeed. A plan is repeated if a busy machine has cut its reads short.
+    /// Runs a command that must succeed.
     pub async fn run(&mut self, line: &str) -> String {
-        let is_plan = line.starts_with("migrate plan") || line.contains("--dry-run");
-        for _ in 0..10 {
-            let output = self.berth(line).await.unwrap_or_else(|| panic!("{}", self.report));
-            if !is_plan || !output.contains("time limit") {
-                return output;
-            }
-        }
-        panic!("{}no plan has ended in time", self.report)
+        self.berth(line).await.unwrap_or_else(|| panic!("{}", self.report))
     }
 
     pub async fn edit_at(&self, hub: &str, id: &str, edit: impl FnOnce(&mut Identity)) -> Identity {

@@ -127,6 +127,8 @@ pub enum Presence {
 #[derive(Debug, Clone, Default)]
 pub struct Report {
     pub events: Vec<String>,
+    /// The time, the log index and the calls to Azure at each event.
+    pub trace: Vec<String>,
     /// The first one.
     pub violation: Option<(Invariant, String)>,
     pub succeeded: BTreeSet<Kind>,
@@ -249,6 +251,10 @@ impl Fleet {
     pub fn log(&mut self, event: impl ToString) {
         if self.report.violation.is_none() {
             self.report.events.push(event.to_string());
+            let AzureBed { clock, node, azure, .. } = &self.bed;
+            self.report
+                .trace
+                .push(format!("{:?}", (clock.now(), node.raft().status().last_index, azure.calls())));
         }
     }
 

@@ -22,7 +22,7 @@ impl Fleet {
         self.doze().await;
         let mut writes = Vec::new();
         for (index, device) in self.all_devices().into_iter().enumerate() {
-            // A hub that is down acknowledges nothing, and the gateway would retry it in real time.
+            // A hub that is down acknowledges nothing, and the gateway would retry it until its deadline.
             let is_up =
                 self.stored(device).await.is_some_and(|mapping| !self.hubs_down.contains(&*mapping.hub));
             if is_up && self.works(device) {

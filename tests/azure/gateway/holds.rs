@@ -1,5 +1,7 @@
 //! Twin writes and messages to a hub that could lose them.
 
+use std::time::Duration;
+
 use berth_amqp::Condition;
 use berth_azure::hub::MethodCall;
 use berth_client::v1::{GetRequest, ReconcileDeviceRequest, get_request};
@@ -152,9 +154,7 @@ pub(super) async fn seen_elsewhere() -> GatewayTest {
     test.bed.seed_and_assign("a-", A, 1).await;
     test.bed.add_second_scope().await;
     // Only a registration in a later second than the mapping is news.
-    let second = || std::time::UNIX_EPOCH.elapsed().unwrap().as_secs();
-    let mapped = second();
-    eventually(|| async { (second() > mapped + 1).then_some(()) }).await.unwrap();
+    tokio::time::sleep(Duration::from_secs(2)).await;
     let (dps, hub, prefix) = (SECOND_DPS.to_owned(), B.to_owned(), "a-".to_owned());
     test.bed.run(Command::Seed { dps, hub, prefix, registration_prefix: None, first: 0, count: 1 }).await;
     test.bed.sweep(Default::default()).await;

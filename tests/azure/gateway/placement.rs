@@ -163,9 +163,7 @@ async fn assign(test: &GatewayTest, id: &str, hub: &str) {
 async fn concurrent_bulk_creates_wait_for_their_searches() {
     let test = GatewayTest::with_settings(|settings| {
         settings.placement = placement();
-        // Each search opens TLS connections. On a busy machine, hundreds of handshakes would outlast their timeouts.
         settings.limits.calls = Some(32);
-        settings.timeout_seconds = Some(300);
     })
     .await;
     test.bed.run(Command::Latency { operation: "hub.twin.get".to_owned(), ms: 200 }).await;

@@ -14,12 +14,7 @@ use crate::bed::{AzureBed, HUBS, device, emulator, fail, ids};
 /// Starts a gateway that places devices. Azure throttles at its real quotas.
 async fn start() -> GatewayTest {
     let bed = AzureBed::real_time(emulator(), 1).await;
-    GatewayTest::on(bed, |settings| {
-        settings.placement = placement();
-        // A bulk request has half of this to route its devices. On a starved machine, that takes over a minute.
-        settings.timeout_seconds = Some(300);
-    })
-    .await
+    GatewayTest::on(bed, |settings| settings.placement = placement()).await
 }
 
 async fn create_100_devices(test: GatewayTest) {
@@ -70,9 +65,8 @@ async fn enrolled_device_is_not_created() {
     let test = start().await;
     enroll(&test, ProvisioningStatus::Enabled).await;
     test.bed.delete_identities(&["a-000000".to_owned()], HUBS[0]).await;
-    // The gateway waits only a second, which a first read can exceed on a busy machine. The leader caches this answer.
-    let is_answered = async || test.bed.try_berth("lookup a-000000").await.1.contains("never registered");
-    test.bed.soon(1, is_answered).await;
+    // A new cluster has no budget for a read-through yet.
+    tokio::time::sleep(std::time::Duration::from_secs(5)).await;
     let (status, _, body) = call(&test.app, "PUT /devices/a-000000", json!({ "deviceId": "a-000000" })).await;
     assert!(status == 404 && body.to_string().contains("never registered"), "{status} {body}");
     test.stop().await;

@@ -108,11 +108,9 @@ async fn create_during_cut_over_makes_no_duplicate() {
     let test = GatewayTest::start().await;
     test.bed.seed_and_assign("a-", HUBS[0], 1).await;
     evacuate(&test, "a-000000").await;
-    // The gateway polls the hubs until its deadline, which can interrupt a read or the connection before it.
-    let create = || async {
-        let answer = create_device(&test, "a-000000", 2_000).await;
-        (answer.0 != 504 && !answer.2.contains("cannot be reached")).then_some(answer)
-    };
+    // The gateway polls the hubs until its deadline, and returns 504 if the deadline interrupts a read.
+    let create =
+        || async { Some(create_device(&test, "a-000000", 2_000).await).filter(|answer| answer.0 != 504) };
     let (status, _, body) = eventually(create).await.unwrap();
     assert!(status == 409 && body.contains(HUBS[0]), "{status} {body}");
     // While DPS moves the identity, neither hub has it.

@@ -50,16 +50,8 @@ async fn plan_estimates_devices_that_cannot_be_reprovisioned() {
     let plan = test.plan(0).await;
     assert!(plan.enrollments.is_none() && plan.conflicts.is_empty(), "expected no sample: {plan:?}");
 
-    // On a busy machine, a plan's time limit can cut its sample short.
-    let mut tries = 0;
-    let (plan, reads) = loop {
-        let reads = test.calls("dps.enrollment.get");
-        let plan = test.plan(50).await;
-        tries += 1;
-        if tries == 10 || plan.enrollments.as_ref().unwrap().read == 50 {
-            break (plan, reads);
-        }
-    };
+    let reads = test.calls("dps.enrollment.get");
+    let plan = test.plan(50).await;
     let sample = plan.enrollments.unwrap();
     assert_eq!((sample.members, sample.read, sample.trouble.as_str()), (DEVICES.into(), 50, ""));
     let [conflict] = &plan.conflicts[..] else { panic!("{:?}", plan.conflicts) };

@@ -228,7 +228,7 @@ async fn sweep_gives_up_on_a_dps_that_hangs() {
     bed.seed_in_second_scope("new-", 3).await;
     bed.client.start_sweep(v1::StartSweepRequest::default()).await.unwrap();
     let latest = async || bed.client.sweep().await.unwrap().sweep.unwrap();
-    // A call times out in real time, and only the waits between calls can be skipped.
+    // A jump ends no call, so only the waits between calls can be skipped.
     let started = bed.clock.now();
     while latest().await.state() == SweepState::Running {
         assert!(bed.clock.now().since(started) < Duration::from_mins(30), "the sweep has not given up");

@@ -18,7 +18,7 @@ pub(crate) async fn assert_diagnosis(bed: &AzureBed, kind: &str, detail: &str) {
     assert!(diagnosis["kind"] == kind && diagnosis.to_string().contains(detail), "{diagnosis}");
 }
 
-/// The node collects its conditions once in a second of real time.
+/// The node collects its conditions once a second, and a jump does not count.
 pub(crate) async fn await_conditions(bed: &AzureBed, kind: &str, hubs: &[&str]) {
     let is_shown = eventually(|| async {
         let status = bed.json("status").await;

@@ -7,7 +7,7 @@ use berth_tests::process::eventually;
 use crate::bed::AzureBed;
 use crate::bed::helpers::{A, B};
 
-/// The node collects its status once in a second of real time.
+/// The node collects its status once a second, and a jump does not count.
 async fn status_with(bed: &AzureBed, text: &str) -> String {
     let status =
         eventually(|| async { Some(bed.berth("status").await).filter(|status| status.contains(text)) });

@@ -12,7 +12,7 @@ use tokio::task::JoinHandle;
 use crate::bed::migration::{DEVICES, MigrationTest};
 use crate::bed::{AzureBed, HUBS, device, emulator, fail};
 
-/// The real time that the node gets after each step of the clock.
+/// The time that the node gets after each jump of the clock.
 const TICK: Duration = Duration::from_millis(100);
 const QUOTA_FACTOR: u32 = 100;
 

@@ -77,7 +77,7 @@ async fn write_that_lands_after_the_rollback_changes_nothing() {
 #[apply(simulated!)]
 async fn new_leader_does_not_trust_a_lagging_read() {
     let mut test = MigrationTest::with_static_enrollments().await;
-    // Longer than Berth allows for, so that the new leader's first read is old even on a busy machine.
+    // Longer than Berth allows for, so that the new leader's first read is old.
     let lag = |ms| Command::Lie { service: DPS.to_owned(), ms };
     test.bed.run(lag(600_000)).await;
     test.start_handover(v1::MigrationSpec::default()).await;
