@@ -14,7 +14,7 @@ use futures_util::future::BoxFuture;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-/// What a skipped sleep still takes. Without it, a node that polls would keep all other timers from firing.
+/// A skipped sleep still takes this long. Otherwise a node that polls would keep all other timers from firing.
 const SKIP: Duration = Duration::from_millis(1);
 
 #[derive(Clone)]

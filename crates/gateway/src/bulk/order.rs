@@ -36,7 +36,10 @@ impl<'a> Places<'a> {
     /// The item counts as sent from here on. The search for another item can take seconds at a hub that hangs, and writes
     /// to this device must not wait for that.
     pub(super) async fn take_turn(&self, item: &BulkItem) -> bool {
-        let Some(place) = self.of(item).filter(|_| item.writes_only_twin()) else { return true };
+        if !item.writes_only_twin() {
+            return true;
+        }
+        let Some(place) = self.of(item) else { return true };
         let has_turn = !place.is_behind_a_wait() && place.turn(TURN_WAIT_MAX).await;
         if has_turn {
             place.set_sent();

@@ -135,7 +135,8 @@ impl Holds {
     }
 
     fn order_survey(&self, migration: &Migration, guarded: RiskKinds) -> Progress {
-        let (no, is_rollback) = (migration.head.no, migration.head.phase.is_undone());
+        let no = migration.head.no;
+        let is_rollback = migration.head.phase.is_undone();
         let state = &mut *self.state.lock();
         state.surveys.retain(|other, surveys| *other != no || surveys.is_rollback == is_rollback);
         let surveys = state.surveys.entry(no).or_insert_with(|| Surveys::new(is_rollback, guarded));

@@ -1,4 +1,4 @@
-//! What a migration's own surveys have found, and when the next one is due.
+//! Keeps the findings of a migration's own surveys, and schedules the next one.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

@@ -212,8 +212,10 @@ impl MoveSurvey<'_> {
         let mut pages = 1;
         loop {
             self.confirm_rows(hub, &page.rows, pointings, pages == 1, losses).await?;
-            let is_decided = pointings.iter().all(|pointing| has_loss(losses, pointing, kind));
-            let Some(cursor) = page.next.filter(|_| !is_decided) else { return Ok(()) };
+            if pointings.iter().all(|pointing| has_loss(losses, pointing, kind)) {
+                return Ok(());
+            }
+            let Some(cursor) = page.next else { return Ok(()) };
             // A plan has no time to wait for the budget, and its other queries need the reserve.
             let may_go_on =
                 self.own.is_some() || self.term.azure.query_gate(hub).time_until_spare(1) == Ok(None);

@@ -17,7 +17,7 @@ use crate::member::groups::{GroupSearch, agreed};
 /// Maximum losses that one query counts without reading their twins.
 const COUNTED_MAX: usize = 1_000;
 
-/// What one device would lose.
+/// The modules or messages that one device would lose.
 #[derive(Clone)]
 pub(super) struct Loss {
     pub(super) pointing: PointingKey,
@@ -38,7 +38,7 @@ struct Suspect<'s> {
     is_connected: bool,
 }
 
-/// What Berth knows without a call to DPS.
+/// How likely a device is to be in the group, before any call to DPS.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Membership {
     /// A listing of the group has the device, and it uses this hub.

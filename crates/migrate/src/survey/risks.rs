@@ -25,7 +25,7 @@ const FROM_DPS: [RiskKind; 8] = [
     RiskKind::NoPolicy,
 ];
 
-/// What a plan has found besides its sample.
+/// A plan's findings outside its sample.
 pub(super) struct Unsampled {
     pub(super) counts: [(RiskKind, Affected); 3],
     pub(super) modules: SeenModules,

@@ -68,7 +68,8 @@ impl Merge<'_> {
             let [old, current] = [self.old, self.current].map(|twin| Value::Object(values(twin).clone()));
             let initial = self.initial.map(|twin| Value::Object(values(twin).clone()));
             let is_pristine = current.get("$version").and_then(Value::as_u64) == Some(1);
-            let (old, current, initial) = (Node::root(&old), Node::root(&current), initial.as_ref());
+            let [old, current] = [&old, &current].map(Node::root);
+            let initial = initial.as_ref();
             let old_save = old.save(initial, Timestamp::default());
             let current_save = current.save(initial, self.since);
             let key = Key { old, current, initial, is_pristine, old_save, current_save };
