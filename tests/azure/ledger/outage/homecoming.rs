@@ -13,17 +13,27 @@ const STOLEN: &str = "unit-000007";
 const MINUTE: Duration = Duration::from_secs(60);
 
 impl Outage {
-    /// Returns when the evacuation has run for the length of the outage.
+    /// Returns when the evacuation has begun.
     async fn with_twins_at_lost_hub() -> Self {
-        let mut test = Self::start_with_twins().await;
+        let test = Self::start_with_twins().await;
         test.bed.set_outage(A, true).await;
         test.bed.berth(&format!("hub offline {A}")).await;
         test.bed.berth(&format!("evacuate {A} --to {B} --source-lost --reason outage")).await;
-        test.pass(OUTAGE).await;
-        let (code, output) =
-            test.bed.try_berth_in_time(&format!("device revoke {STOLEN} --reason stolen")).await;
-        assert_eq!(code, 1, "{output}");
         test
+    }
+
+    /// While the arrivals fill the registry quota of the new hub, the command gives up and says to repeat it.
+    async fn revoke(&mut self) {
+        for repeats in 0.. {
+            let (code, output) =
+                self.bed.try_berth_in_time(&format!("device revoke {STOLEN} --reason stolen")).await;
+            assert!(code == 1 && repeats < 20, "{output}");
+            if !output.contains(&format!("may still connect through {B}")) {
+                break;
+            }
+            self.pass(MINUTE).await;
+        }
+        assert_eq!(self.bed.admitting_hubs(STOLEN), [A]);
     }
 
     async fn assert_revoked_within_a_minute(&mut self) {
@@ -75,6 +85,8 @@ impl Outage {
 #[ignore = "takes over a minute; `.ci/run soak` runs it"]
 async fn rollback_brings_all_twins_home() {
     let mut test = Outage::with_twins_at_lost_hub().await;
+    test.revoke().await;
+    test.pass(OUTAGE).await;
     test.bed.reopen_first_hub().await;
     test.bed.berth("migrate rollback 1 --nudge reprovision").await;
     test.assert_revoked_within_a_minute().await;
@@ -86,6 +98,8 @@ async fn rollback_brings_all_twins_home() {
 #[ignore = "takes over a minute; `.ci/run soak` runs it"]
 async fn handover_brings_all_twins_home() {
     let mut test = Outage::with_twins_at_lost_hub().await;
+    test.pass(OUTAGE).await;
+    test.revoke().await;
     test.await_members(B, "rest of the evacuation").await;
     // The evacuation may have completed by itself.
     test.bed.try_berth("migrate complete 1 --stragglers 1").await;
