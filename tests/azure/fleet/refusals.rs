@@ -61,21 +61,21 @@ async fn basic_hub_shows_a_revocation_in_its_registry() {
         config.hubs[0].tier = Tier::B1;
         config.switches.move_copies_status = MoveCopiesStatus::No;
     });
-    fleet.await.expect_revocation_to_hold().await;
+    Box::pin(fleet.await.expect_revocation_to_hold()).await;
 }
 
 #[apply(simulated!)]
 async fn only_enabled_devices_leave_a_hub_without_messages() {
     let fleet = Fleet::start(&[]).await;
     fleet.set_messages_used(A, 100).await;
-    fleet.expect_revocation_to_hold().await;
+    Box::pin(fleet.expect_revocation_to_hold()).await;
 }
 
 #[apply(simulated!)]
 async fn refused_twin_read_falls_back_to_the_registry() {
     let fleet = Fleet::start(&[]).await;
     fleet.refuse(A, "hub.twin").await;
-    fleet.expect_revocation_to_hold().await;
+    Box::pin(fleet.expect_revocation_to_hold()).await;
 }
 
 #[apply(simulated!)]
