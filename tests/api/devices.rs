@@ -1,5 +1,6 @@
 //! Device writes, listings and exports.
 
+use std::assert_matches;
 use std::collections::BTreeSet;
 
 use berth_core::Rejection;
@@ -36,13 +37,13 @@ async fn move_increments_epoch_and_preconditions_apply() {
         ..assignment("d", HUB_1)
     };
     let error = server.try_assign(stale).await.unwrap_err();
-    assert!(matches!(error, ApiError::Rejected(Rejection::EpochMismatch { .. })), "{error:?}");
+    assert_matches!(error, ApiError::Rejected(Rejection::EpochMismatch { .. }));
     let absent = v1::DeviceAssignment {
         precondition: condition(v1::precondition::Condition::Absent(v1::Absent {})),
         ..assignment("d", HUB_1)
     };
     let error = server.try_assign(absent).await.unwrap_err();
-    assert!(matches!(error, ApiError::Rejected(Rejection::DeviceExists { .. })), "{error:?}");
+    assert_matches!(error, ApiError::Rejected(Rejection::DeviceExists { .. }));
     let mapping = server.get("d").await.unwrap();
     assert_eq!(
         (mapping.hub.as_str(), mapping.epoch, mapping.stamp.as_str()),
@@ -72,7 +73,7 @@ async fn repeated_request_returns_first_outcome() {
     let other = v1::AssignRequest { assignment: Some(assignment("d", HUB_3)), ..request.clone() };
     let (code, error) = expect_error(server.devices.assign(other).await);
     assert_eq!(code, Code::InvalidArgument);
-    assert!(matches!(error, ApiError::Rejected(Rejection::RequestIdReused { .. })), "{error:?}");
+    assert_matches!(error, ApiError::Rejected(Rejection::RequestIdReused { .. }));
     let not_v7 = v1::AssignRequest { request_id: uuid::Uuid::from_u128(1).to_string(), ..request };
     let (code, error) = expect_error(server.devices.assign(not_v7).await);
     assert_eq!(code, Code::InvalidArgument);
@@ -118,10 +119,7 @@ async fn batch_is_atomic_at_one_revision() {
     assert_eq!(code, Code::InvalidArgument, "{error:?}");
     let (code, error) = expect_error(server.devices.batch_assign(packed(HUB_2, names("d", 10_001))).await);
     assert_eq!(code, Code::InvalidArgument);
-    assert!(
-        matches!(error, ApiError::Rejected(Rejection::BatchSize { count: 10_001, max: 10_000 })),
-        "{error:?}"
-    );
+    assert_matches!(error, ApiError::Rejected(Rejection::BatchSize { count: 10_001, max: 10_000 }));
     server.stop().await;
 }
 

@@ -1,5 +1,7 @@
 //! Evacuations, which move all devices off a hub with one request.
 
+use std::assert_matches;
+
 use berth_core::Rejection;
 use berth_proto::error::ApiError;
 use berth_proto::v1;
@@ -53,7 +55,7 @@ async fn evacuation_checks_capacity_and_runs_automatically() {
             })
             .await,
     );
-    assert!(matches!(closed, ApiError::Rejected(Rejection::Closed { .. })), "{closed:?}");
+    assert_matches!(closed, ApiError::Rejected(Rejection::Closed { .. }));
     test.wait_for_phase(&started.name, v1::MigrationPhase::Settling).await;
     let done = test.complete(&started.name).await;
     assert_eq!((done.population, done.outcomes.unwrap().settled), (MANY as u64, MANY as u64));
@@ -90,10 +92,7 @@ async fn only_evacuation_takes_members_of_other_migrations() {
     let (code, error) = expect_error(test.try_stage_selected("migrations/2").await);
     assert_eq!(code, Code::FailedPrecondition);
     let other = berth_core::MigrationNo(1);
-    assert!(
-        matches!(&error, ApiError::Rejected(Rejection::InMigration { migration, .. }) if *migration == other),
-        "{error}"
-    );
+    assert_matches!(&error, ApiError::Rejected(Rejection::InMigration { migration, .. }) if *migration == other);
     let automatic = v1::MigrationSpec { automatic: true, ..hub_cut_over() };
     let request = v1::CreateMigrationRequest { spec: Some(automatic), ..Default::default() };
     assert_eq!(expect_error(test.migrations.create_migration(request).await).0, Code::FailedPrecondition);

@@ -1,5 +1,7 @@
 //! The streaming import: acknowledgements, resumption and row errors.
 
+use std::assert_matches;
+
 use berth_core::Rejection;
 use berth_proto::convert::pack_ids;
 use berth_proto::error::ApiError;
@@ -153,10 +155,10 @@ async fn on_error_continue_reports_each_bad_row() {
         unwrap_all(import(&mut server, start, vec![bad, rows(2, [assignment("good-7", "")])]).await);
     let errors = row_errors(&responses[0]);
     assert_eq!(errors.iter().map(|(row, _)| *row).collect::<Vec<_>>(), [1, 3, 4, 5]);
-    assert!(matches!(errors[0].1, ApiError::Invalid(_)), "{errors:?}");
-    assert!(matches!(errors[1].1, ApiError::Rejected(Rejection::Unknown { .. })), "{errors:?}");
-    assert!(matches!(errors[2].1, ApiError::Rejected(Rejection::DuplicateInBatch { .. })), "{errors:?}");
-    assert!(matches!(errors[3].1, ApiError::Rejected(Rejection::ScopeRequired { .. })), "{errors:?}");
+    assert_matches!(errors[0].1, ApiError::Invalid(_), "{errors:?}");
+    assert_matches!(errors[1].1, ApiError::Rejected(Rejection::Unknown { .. }), "{errors:?}");
+    assert_matches!(errors[2].1, ApiError::Rejected(Rejection::DuplicateInBatch { .. }), "{errors:?}");
+    assert_matches!(errors[3].1, ApiError::Rejected(Rejection::ScopeRequired { .. }), "{errors:?}");
     assert_eq!((responses[0].created, responses[0].refused, responses[1].created), (3, 4, 1));
     assert_eq!(server.get("good-0").await.unwrap().hub, HUB_1);
     server.stop().await;
@@ -268,7 +270,7 @@ async fn resent_chunk_with_different_rows_is_rejected() {
     unwrap_all(import(&mut server, start.clone(), vec![rows(1, [assignment("a", "")])]).await);
     let responses = import(&mut server, start, vec![rows(1, [assignment("b", "")])]).await;
     let error = ApiError::from(responses[0].as_ref().unwrap_err());
-    assert!(matches!(error, ApiError::Rejected(Rejection::RequestIdReused { .. })), "{error:?}");
+    assert_matches!(error, ApiError::Rejected(Rejection::RequestIdReused { .. }));
     assert!(server.get("b").await.is_err());
     server.stop().await;
 }

@@ -1,5 +1,6 @@
 //! Single, batch, streaming and route lookups, and their metrics.
 
+use std::assert_matches;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -75,7 +76,7 @@ async fn negative_result_is_an_error_only_when_linearizable() {
     );
     let error = ApiError::from(&status);
     assert_eq!(status.code(), Code::NotFound);
-    assert!(matches!(error, ApiError::NoHub { kind: v1::NegativeKind::Unknown, .. }), "{error:?}");
+    assert_matches!(error, ApiError::NoHub { kind: v1::NegativeKind::Unknown, .. });
     let local = server.lookups.lookup(by_id("unknown", Consistency::Local)).await.unwrap().into_inner();
     let Some(LookupOutcome::Negative(negative)) = local.result else { panic!("{local:?}") };
     assert!(negative.kind() == v1::NegativeKind::Unknown && !negative.confirmed);
@@ -91,10 +92,7 @@ async fn negative_result_is_an_error_only_when_linearizable() {
         let (actual, error) =
             expect_error(server.lookups.lookup(by_id(&device, Consistency::Linearizable)).await);
         assert_eq!(actual, code, "{error:?}");
-        assert!(
-            matches!(&error, ApiError::NoHub { kind: k, epoch: e, .. } if *k == kind && *e == epoch),
-            "{error:?}"
-        );
+        assert_matches!(&error, ApiError::NoHub { kind: k, epoch: e, .. } if *k == kind && *e == epoch);
     }
     server.stop().await;
 }
@@ -192,7 +190,7 @@ async fn stream_responds_to_every_tag_despite_errors() {
         match response.result.unwrap() {
             v1::lookup_stream_response::Result::Error(error) => {
                 assert_eq!(response.tag % 5, 0);
-                assert!(matches!(ApiError::from(error), ApiError::Invalid(_)));
+                assert_matches!(ApiError::from(error), ApiError::Invalid(_));
             }
             v1::lookup_stream_response::Result::Answer(_) => assert_ne!(response.tag % 5, 0),
         }
@@ -215,7 +213,7 @@ async fn streamed_lookups_count_toward_concurrency_limit() {
             v1::lookup_stream_response::Result::Answer(_) => found += 1,
             v1::lookup_stream_response::Result::Error(error) => {
                 let error = ApiError::from(error);
-                assert!(matches!(error, ApiError::Overloaded { limit: 1, .. }), "{error:?}");
+                assert_matches!(error, ApiError::Overloaded { limit: 1, .. });
                 shed += 1;
             }
         }
@@ -234,7 +232,7 @@ async fn tokens_of_other_clusters_are_refused() {
     };
     let (code, error) = expect_error(server.lookups.lookup(by_id("a", Consistency::AtLeast(token))).await);
     assert_eq!(code, Code::FailedPrecondition);
-    assert!(matches!(error, ApiError::WrongCluster { .. }), "{error:?}");
+    assert_matches!(error, ApiError::WrongCluster { .. });
     server.stop().await;
 }
 

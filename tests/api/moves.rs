@@ -4,6 +4,7 @@ mod plan;
 mod repeats;
 mod watch;
 
+use std::assert_matches;
 use std::collections::BTreeMap;
 
 use berth_core::Rejection;
@@ -360,7 +361,7 @@ async fn staging_a_list_reports_rejected_devices() {
     let first = &stopped.errors[0];
     assert_eq!((first.ordinal, first.device_id.as_str()), (7, "unknown"));
     let reason = ApiError::from(first.error.clone().unwrap());
-    assert!(matches!(reason, ApiError::Rejected(Rejection::DeviceUnknown { .. })), "{reason:?}");
+    assert_matches!(reason, ApiError::Rejected(Rejection::DeviceUnknown { .. }));
     assert_eq!(
         test.get("migrations/1").await.phase(),
         v1::MigrationPhase::Staging,

@@ -15,6 +15,7 @@ mod read_through;
 mod recheck;
 mod terms;
 
+use std::assert_matches;
 use std::time::Duration;
 
 use berth_core::reconcile::{ObservedIdentity, ObservedRegistration};
@@ -50,7 +51,7 @@ async fn stale_harmless_or_invalid_reports_query_nothing() {
         (HUB_2, HubObservation::Unspecified),
     ] {
         let error = bed.report("d-1", hub, new, observation).await.unwrap_err();
-        assert!(matches!(error, ApiError::Invalid(_)), "{hub} {observation:?}: {error:?}");
+        assert_matches!(error, ApiError::Invalid(_), "{hub} {observation:?}: {error:?}");
     }
     let unknown = v1::ReportRequest { observation: 99, ..bed.request("d-1", HUB_2, new) };
     assert_eq!(bed.server.lookups.report(unknown).await.unwrap_err().code(), Code::InvalidArgument);

@@ -1,5 +1,7 @@
 //! Topology management, capacity reports and placement suggestions.
 
+use std::assert_matches;
+
 use berth_core::Rejection;
 use berth_proto::error::ApiError;
 use berth_proto::v1;
@@ -46,7 +48,7 @@ async fn objects_are_created_changed_and_deleted() {
     assert_eq!((updated.app_endpoint.as_str(), &updated.labels), ("", &stored.labels));
     let (code, error) = expect_error(server.topology.update_stamp(update).await);
     assert_eq!(code, Code::Aborted);
-    assert!(matches!(error, ApiError::Rejected(Rejection::EtagMismatch { .. })), "{error:?}");
+    assert_matches!(error, ApiError::Rejected(Rejection::EtagMismatch { .. }));
 
     let delete = |name: &str| v1::DeleteStampRequest { name: name.to_owned(), ..Default::default() };
     server.topology.delete_stamp(delete("weu-1")).await.unwrap();
@@ -55,7 +57,7 @@ async fn objects_are_created_changed_and_deleted() {
     assert_eq!(code, Code::NotFound);
     let (code, error) = expect_error(server.topology.delete_stamp(delete("prod-1")).await);
     assert_eq!(code, Code::FailedPrecondition);
-    assert!(matches!(error, ApiError::Rejected(Rejection::InUse { hubs: 2, routes: 1, .. })), "{error:?}");
+    assert_matches!(error, ApiError::Rejected(Rejection::InUse { hubs: 2, routes: 1, .. }));
     server.stop().await;
 }
 
@@ -144,7 +146,7 @@ async fn draining_stamp_rejects_new_devices() {
     assert!(response.changed && response.state() == v1::AcceptState::Draining);
     assert!(!server.topology.set_state(set(v1::AcceptState::Draining)).await.unwrap().into_inner().changed);
     let error = server.try_assign(assignment("new", HUB_1)).await.unwrap_err();
-    assert!(matches!(error, ApiError::Rejected(Rejection::Closed { .. })), "{error:?}");
+    assert_matches!(error, ApiError::Rejected(Rejection::Closed { .. }));
     assert!(server.get("existing").await.is_ok());
     server.topology.set_state(set(v1::AcceptState::Active)).await.unwrap();
     server.assign("new", HUB_1).await;
@@ -218,7 +220,7 @@ async fn capacity_and_suggestions_reflect_usage() {
     assert!(server.topology.suggest_placement(suggest(11)).await.unwrap().into_inner().placements.is_empty());
     let error =
         server.try_assign(assignment("c", HUB_2)).await.and(server.try_assign(assignment("d", HUB_2)).await);
-    assert!(matches!(error, Err(ApiError::Rejected(Rejection::Full { hard: 3, .. }))), "{error:?}");
+    assert_matches!(error, Err(ApiError::Rejected(Rejection::Full { hard: 3, .. })));
     server.stop().await;
 }
 

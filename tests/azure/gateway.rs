@@ -21,6 +21,7 @@ mod sdk_requests;
 pub(crate) mod service_api;
 mod standby;
 
+use std::assert_matches;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
@@ -237,7 +238,7 @@ async fn only_safe_calls_are_retried_and_hub_errors_pass_through() {
     // A 500 does not prove that the method did not run.
     test.fail("hub.method", 500, None).await;
     let failed = test.app.invoke(&id, &MethodCall::new("ping")).await.unwrap_err();
-    assert!(matches!(failed, AzureError::Unavailable { .. }), "{failed}");
+    assert_matches!(failed, AzureError::Unavailable { .. });
     assert_eq!(test.bed.azure.calls().get(&("hub.method", 200)), None, "the method must not be retried");
     // Throttled calls and reads are safe to retry.
     test.fail("hub.method", 429, None).await;
@@ -258,7 +259,7 @@ async fn only_safe_calls_are_retried_and_hub_errors_pass_through() {
     test.bed.run(Command::Disconnect { hub: HUBS[0].to_owned(), device: "a-000000".to_owned() }).await;
     let start = Instant::now();
     let offline = test.app.invoke(&id, &MethodCall::new("ping")).await.unwrap_err();
-    assert!(matches!(offline, AzureError::NotOnline { .. }), "{offline}");
+    assert_matches!(offline, AzureError::NotOnline { .. });
     assert!(start.elapsed() < Duration::from_secs(10));
     test.stop().await;
 }
@@ -274,10 +275,10 @@ async fn policy_limits_caller_permissions() {
         assert_eq!(error.details().unwrap().name.as_deref(), Some("IotHubUnauthorizedAccess"), "{error}");
     }
     let wrong_key = app(&test.bed, &test.gateway, "owner", &KEY.replace("AAEC", "AAED"));
-    assert!(matches!(wrong_key.identity(&id).await.unwrap_err(), AzureError::Unauthorized { .. }));
+    assert_matches!(wrong_key.identity(&id).await.unwrap_err(), AzureError::Unauthorized { .. });
     // The gateway has its own policies and rejects those of the hubs.
     let hub_owner = app(&test.bed, &test.gateway, "iothubowner", KEY);
-    assert!(matches!(hub_owner.identity(&id).await.unwrap_err(), AzureError::Unauthorized { .. }));
+    assert_matches!(hub_owner.identity(&id).await.unwrap_err(), AzureError::Unauthorized { .. });
     test.stop().await;
 }
 
@@ -301,7 +302,7 @@ async fn fleet_reads_cover_all_hubs_or_fail() {
     // An unreachable hub fails the whole read, unless the hub is marked offline.
     test.bed.run(Command::Outage { service: HUBS[0].to_owned(), out: true }).await;
     let error = test.app.device_statistics().await.unwrap_err();
-    assert!(matches!(error, AzureError::Unavailable { .. }), "{error}");
+    assert_matches!(error, AzureError::Unavailable { .. });
     let offline = berth_client::v1::SetStateRequest {
         target: Some(berth_client::v1::set_state_request::Target::Hub(HUBS[0].to_owned())),
         state: berth_client::v1::AcceptState::Offline as i32,
@@ -312,7 +313,7 @@ async fn fleet_reads_cover_all_hubs_or_fail() {
     // A hub in an offline stamp is skipped too. This hub is empty, so its stamp can be changed.
     test.bed.run(Command::Outage { service: HUBS[1].to_owned(), out: true }).await;
     let error = test.app.device_statistics().await.unwrap_err();
-    assert!(matches!(error, AzureError::Unavailable { .. }), "{error}");
+    assert_matches!(error, AzureError::Unavailable { .. });
     let desired = berth_client::v1::DesiredTopology {
         stamps: vec![berth_client::v1::DesiredStamp {
             name: "down".to_owned(),
@@ -397,7 +398,7 @@ async fn directory_outage_allows_cached_reads_but_no_writes() {
     assert_eq!(metric(&gateway, "berth_gateway_directory_hedges_total").await, 0);
     // The cached hub may be stale, and a write to it could be lost silently.
     let error = send(Method::PATCH, r#"{"tags":{"x":1}}"#).await.unwrap_err();
-    assert!(matches!(error.error, AzureError::Unavailable { .. }), "{}", error.error);
+    assert_matches!(error.error, AzureError::Unavailable { .. }, "{}", error.error);
     assert_eq!(azure.calls().get(&("hub.twin.patch", 200)), None);
     assert_eq!(faults::causes(&gateway), ["directory_unavailable"]);
     gateway.shutdown().await;
@@ -416,11 +417,11 @@ async fn gateway_serves_its_certificate() {
     let test = GatewayTest::with_settings(|settings| settings.tls = tls).await;
     test.bed.seed_and_assign("a-", HUBS[0], 1).await;
     let plain = test.app.twin(&device("a-000000")).await.unwrap_err();
-    assert!(matches!(plain, AzureError::Broken { .. }), "{plain}");
+    assert_matches!(plain, AzureError::Broken { .. });
     let address = HostName::new(&test.gateway.addresses().calls.to_string()).unwrap();
     let endpoints = Endpoints::public().at(HostName::new(HOST).unwrap(), address);
     let untrusting = app_with_endpoints(&test.bed, endpoints.clone(), "owner", KEY);
-    assert!(matches!(untrusting.twin(&device("a-000000")).await.unwrap_err(), AzureError::Connect { .. }));
+    assert_matches!(untrusting.twin(&device("a-000000")).await.unwrap_err(), AzureError::Connect { .. });
     let trusting = endpoints.trust_pem(certified.cert.pem().as_bytes()).unwrap();
     app_with_endpoints(&test.bed, trusting, "owner", KEY).twin(&device("a-000000")).await.unwrap();
     test.stop().await;
@@ -444,7 +445,7 @@ async fn shutdown_drains_calls_in_flight() {
     gateway.shutdown().await;
     call.await.unwrap().unwrap();
     let error = app.twin(&device("a-000000")).await.unwrap_err();
-    assert!(matches!(error, AzureError::Connect { .. }), "{error}");
+    assert_matches!(error, AzureError::Connect { .. });
     bed.stop().await;
 }
 

@@ -28,6 +28,7 @@ mod status;
 mod sweeps;
 mod writes;
 
+use std::assert_matches;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -146,7 +147,7 @@ async fn azure_client_passes_the_sdk_scenario() {
     let steps = scenarios::run(&bed).await.unwrap_or_else(|failed| panic!("{failed}"));
     assert_eq!(steps.len(), scenarios::steps().len());
     let status = running.command(Command::Status).await.unwrap();
-    assert!(matches!(status, Value::Object(_)), "{status}");
+    assert_matches!(status, Value::Object(_));
 }
 
 #[apply(simulated!)]

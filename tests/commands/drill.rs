@@ -4,6 +4,7 @@ mod group;
 mod proxy;
 mod site;
 
+use std::assert_matches;
 use std::collections::BTreeSet;
 
 use berth_emulator::{Config, MoveCopiesStatus, MoveMode};
@@ -323,7 +324,7 @@ fn remains_are_listed_and_cleaned(site: &Site) {
     assert_eq!(site.counts(), NOTHING);
 
     let killed = site.spawn("--yes").until("Step 3 ").signal(Signal::KILL).finish();
-    assert!(matches!(site.counts(), [1, 1, _, _, 1]));
+    assert_matches!(site.counts(), [1, 1, _, _, 1]);
     let clean = format!("--clean {}", drill_name(&killed));
     let fault = json!({ "operation": "hub.identity.delete", "status": 400, "count": 2 });
     site.control(json!({ "command": "fail_next", "fault": fault }));
@@ -332,7 +333,7 @@ fn remains_are_listed_and_cleaned(site: &Site) {
     for hub in &site.hubs {
         assert!(partial.out.contains(&format!("MAY REMAIN   the identity in {hub}")), "{}", partial.out);
     }
-    assert!(matches!(site.counts(), [0, 0, 0, 1, 0] | [0, 0, 1, 0, 0]));
+    assert_matches!(site.counts(), [0, 0, 0, 1, 0] | [0, 0, 1, 0, 0]);
     site.drill(&clean).assert_exit(0, &[]);
     assert_eq!(site.counts(), NOTHING);
 }

@@ -1,5 +1,7 @@
 //! The linearizability checker accepts valid histories and explains invalid ones.
 
+use std::assert_matches;
+
 use berth_tests::history::*;
 
 /// `span` holds the request and response times.
@@ -70,16 +72,16 @@ fn valid_history_passes() {
 fn lost_write_is_detected() {
     // The write at revision 12 is missing at revision 20.
     let ops = with(two_writes(), [read((40, 50), 20, &[(1, Some((7, 10, 10)))])]);
-    assert!(matches!(first_violation(&ops), Violation::Value { expected: Some((12, 8)), .. }));
+    assert_matches!(first_violation(&ops), Violation::Value { expected: Some((12, 8)), .. });
     // The device is missing entirely.
     let ops = with(two_writes(), [read((40, 50), 20, &[(1, None)])]);
-    assert!(matches!(first_violation(&ops), Violation::Value { seen: None, .. }));
+    assert_matches!(first_violation(&ops), Violation::Value { seen: None, .. });
 }
 
 #[test]
 fn stale_lookup_with_correct_revision_is_detected() {
     let ops = with(two_writes(), [read((40, 50), 11, &[(1, Some((7, 10, 10)))])]);
-    assert!(matches!(first_violation(&ops), Violation::RealTime { at: 11, floor: 12, write: false, .. }));
+    assert_matches!(first_violation(&ops), Violation::RealTime { at: 11, floor: 12, write: false, .. });
     // A non-linearizable lookup may be stale.
     let mut ops = ops;
     if let Some(Op { kind: OpKind::Read { linearizable, .. }, .. }) = ops.last_mut() {
@@ -91,13 +93,13 @@ fn stale_lookup_with_correct_revision_is_detected() {
 #[test]
 fn lookup_revisions_must_not_decrease() {
     let ops = vec![read((0, 10), 50, &[]), read((11, 20), 49, &[])];
-    assert!(matches!(first_violation(&ops), Violation::RealTime { at: 49, floor: 50, .. }));
+    assert_matches!(first_violation(&ops), Violation::RealTime { at: 49, floor: 50, .. });
 }
 
 #[test]
 fn write_must_follow_earlier_responses() {
     let ops = vec![read((0, 10), 50, &[]), accepted((11, 20), &[(1, 7)], 50)];
-    assert!(matches!(first_violation(&ops), Violation::RealTime { at: 50, floor: 50, write: true, .. }));
+    assert_matches!(first_violation(&ops), Violation::RealTime { at: 50, floor: 50, write: true, .. });
 }
 
 #[test]
@@ -106,14 +108,14 @@ fn decreasing_epoch_is_detected() {
         two_writes(),
         [read((11, 12), 10, &[(1, Some((7, 10, 10)))]), read((40, 50), 12, &[(1, Some((8, 9, 12)))])],
     );
-    assert!(matches!(first_violation(&ops), Violation::Epoch { after: (12, 9), .. }));
+    assert_matches!(first_violation(&ops), Violation::Epoch { after: (12, 9), .. });
 }
 
 #[test]
 fn skipped_or_unchanged_epoch_is_detected() {
     for epoch in [10, 12] {
         let ops = with(two_writes(), [read((40, 50), 12, &[(1, Some((8, epoch, 12)))])]);
-        assert!(matches!(first_violation(&ops), Violation::Epoch { .. }), "epoch {epoch}");
+        assert_matches!(first_violation(&ops), Violation::Epoch { .. }, "epoch {epoch}");
     }
 }
 
@@ -124,7 +126,7 @@ fn torn_batch_write_is_detected() {
         accepted((20, 30), &[(1, 8), (2, 8)], 6),
         read((21, 29), 6, &[(1, Some((8, 6, 6))), (2, Some((7, 5, 5)))]),
     ];
-    assert!(matches!(first_violation(&ops), Violation::Value { device: 2, .. }));
+    assert_matches!(first_violation(&ops), Violation::Value { device: 2, .. });
 }
 
 #[test]
@@ -136,7 +138,7 @@ fn torn_batch_lookup_is_detected() {
         accepted((31, 40), &[(2, 8)], 7),
         read((15, 50), 5, &[(1, Some((7, 5, 5))), (2, Some((8, 6, 7)))]),
     ];
-    assert!(matches!(first_violation(&ops), Violation::FutureChange { device: 2, .. }));
+    assert_matches!(first_violation(&ops), Violation::FutureChange { device: 2, .. });
 }
 
 #[test]
@@ -149,7 +151,7 @@ fn unknown_write_may_or_may_not_apply() {
     assert_eq!(check(&late).map(|s| s.revealed), Ok(1));
     // An observed write must not disappear.
     let gone = with(late, [read((80, 90), 45, &[(1, Some((7, 10, 10)))])]);
-    assert!(matches!(first_violation(&gone), Violation::Value { .. }));
+    assert_matches!(first_violation(&gone), Violation::Value { .. });
 }
 
 #[test]
@@ -161,7 +163,7 @@ fn unknown_write_applies_at_most_once() {
         accepted((41, 50), &[(1, 9)], 16),
         read((60, 70), 20, &[(1, Some((8, 13, 18)))]),
     ];
-    assert!(matches!(first_violation(&ops), Violation::TooManyEffects { .. }));
+    assert_matches!(first_violation(&ops), Violation::TooManyEffects { .. });
     // A second unknown write makes the history valid.
     assert_eq!(check(&with(ops, [unknown_write(55, &[(1, 8)])])).map(|s| s.revealed), Ok(2));
 }
@@ -174,28 +176,28 @@ fn unknown_write_applies_atomically() {
         read((30, 40), 15, &[(1, Some((8, 11, 14)))]),
         read((41, 50), 15, &[(2, Some((7, 10, 10)))]),
     ];
-    assert!(matches!(first_violation(&ops), Violation::Value { device: 2, expected: Some((14, 8)), .. }));
+    assert_matches!(first_violation(&ops), Violation::Value { device: 2, expected: Some((14, 8)), .. });
 }
 
 #[test]
 fn unrequested_change_is_detected() {
     let ops = with(two_writes(), [read((40, 50), 20, &[(1, Some((9, 12, 15)))])]);
-    assert!(matches!(first_violation(&ops), Violation::TooManyEffects { revision: 15 }));
+    assert_matches!(first_violation(&ops), Violation::TooManyEffects { revision: 15 });
     let ops = with(two_writes(), [read((40, 50), 20, &[(1, Some((9, 11, 12)))])]);
-    assert!(matches!(first_violation(&ops), Violation::UnrequestedChange { device: 1, .. }));
+    assert_matches!(first_violation(&ops), Violation::UnrequestedChange { device: 1, .. });
 }
 
 #[test]
 fn applied_refused_write_is_detected() {
     let refused = write((31, 35), &[(1, 9)], OpOutcome::Refused);
     let ops = with(two_writes(), [refused, read((40, 50), 20, &[(1, Some((9, 12, 15)))])]);
-    assert!(matches!(first_violation(&ops), Violation::TooManyEffects { revision: 15 }));
+    assert_matches!(first_violation(&ops), Violation::TooManyEffects { revision: 15 });
 }
 
 #[test]
 fn write_must_not_be_visible_before_its_request() {
     let ops = vec![unknown_write(50, &[(1, 7)]), read((10, 20), 5, &[(1, Some((7, 5, 5)))])];
-    assert!(matches!(first_violation(&ops), Violation::TooManyEffects { revision: 5 }));
+    assert_matches!(first_violation(&ops), Violation::TooManyEffects { revision: 5 });
 }
 
 #[test]
@@ -221,7 +223,7 @@ fn unobserved_change_is_allowed() {
     }
     // The epoch still must not decrease.
     let ops = with(start, [read((70, 80), 20, &[(1, Some((8, 10, 16)))])]);
-    assert!(matches!(first_violation(&ops), Violation::Epoch { .. }));
+    assert_matches!(first_violation(&ops), Violation::Epoch { .. });
 }
 
 #[test]
@@ -238,7 +240,7 @@ fn any_write_after_an_unknown_one_may_be_the_last_change() {
 #[test]
 fn duplicate_revision_is_detected() {
     let ops = vec![accepted((0, 10), &[(1, 7)], 10), accepted((0, 10), &[(2, 7)], 10)];
-    assert!(matches!(first_violation(&ops), Violation::DuplicateRevision { revision: 10 }));
+    assert_matches!(first_violation(&ops), Violation::DuplicateRevision { revision: 10 });
 }
 
 #[test]
@@ -283,19 +285,19 @@ fn cut_over_and_rollback_move_only_unchanged_members() {
 #[test]
 fn cut_over_of_changed_member_is_detected() {
     let ops = with(cut_over_and_rollback(), [read((51, 55), 30, &[(2, Some((8, 12, 30)))])]);
-    assert!(matches!(first_violation(&ops), Violation::Value { expected: Some((25, 9)), .. }));
+    assert_matches!(first_violation(&ops), Violation::Value { expected: Some((25, 9)), .. });
 }
 
 #[test]
 fn source_hub_after_cut_over_is_detected() {
     let ops = with(cut_over_and_rollback(), [read((51, 55), 30, &[(1, Some((7, 10, 10)))])]);
-    assert!(matches!(first_violation(&ops), Violation::Value { expected: Some((30, 8)), .. }));
+    assert_matches!(first_violation(&ops), Violation::Value { expected: Some((30, 8)), .. });
 }
 
 #[test]
 fn incomplete_rollback_is_detected() {
     let ops = with(cut_over_and_rollback(), [read((71, 75), 41, &[(1, Some((8, 11, 30)))])]);
-    assert!(matches!(first_violation(&ops), Violation::Value { expected: Some((40, 7)), .. }));
+    assert_matches!(first_violation(&ops), Violation::Value { expected: Some((40, 7)), .. });
 }
 
 #[test]
@@ -317,19 +319,19 @@ fn external_change_is_limited_to_its_hub_and_revisions() {
     // A different hub or a later revision is a violation.
     for seen in [(6, 12, 15), (9, 12, 21)] {
         let ops = with(with_external_change(), [read((40, 50), 21, &[(1, Some(seen))])]);
-        assert!(matches!(first_violation(&ops), Violation::TooManyEffects { .. }), "{seen:?}");
+        assert_matches!(first_violation(&ops), Violation::TooManyEffects { .. }, "{seen:?}");
     }
     // The change must persist and must increase the epoch.
     let ops = with(with_external_change(), [arrived, read((60, 65), 18, &[(1, Some((8, 11, 12)))])]);
-    assert!(matches!(first_violation(&ops), Violation::Value { .. }));
+    assert_matches!(first_violation(&ops), Violation::Value { .. });
     let ops = with(with_external_change(), [read((40, 50), 15, &[(1, Some((9, 11, 15)))])]);
-    assert!(matches!(first_violation(&ops), Violation::Epoch { .. }));
+    assert_matches!(first_violation(&ops), Violation::Epoch { .. });
     // An unobserved external change may add to the epoch. Later writes add exactly one.
     let later = [accepted((80, 85), &[(1, 7)], 22), read((86, 90), 22, &[(1, Some((7, 13, 22)))])];
     let ops = with(with_external_change(), later);
     assert!(check(&ops).is_ok(), "{:?}", check(&ops));
     let ops = with(ops, [accepted((91, 92), &[(1, 6)], 23), read((93, 94), 23, &[(1, Some((6, 15, 23)))])]);
-    assert!(matches!(first_violation(&ops), Violation::Epoch { .. }));
+    assert_matches!(first_violation(&ops), Violation::Epoch { .. });
 }
 
 #[test]
@@ -338,11 +340,11 @@ fn recreated_device_gets_a_higher_epoch() {
         with(two_writes(), [accepted((31, 35), &[(1, REMOVED)], 13), read((40, 45), 13, &[(1, None)])]);
     assert!(check(&gone).is_ok());
     let ops = with(gone.clone(), [read((46, 47), 14, &[(1, Some((8, 11, 12)))])]);
-    assert!(matches!(first_violation(&ops), Violation::Value { expected: None, .. }));
+    assert_matches!(first_violation(&ops), Violation::Value { expected: None, .. });
     let recreated = with(gone, [accepted((50, 55), &[(1, 8)], 16)]);
     assert!(check(&with(recreated.clone(), [read((60, 65), 16, &[(1, Some((8, 16, 16)))])])).is_ok());
     let ops = with(recreated, [read((60, 65), 16, &[(1, Some((8, 12, 16)))])]);
-    assert!(matches!(first_violation(&ops), Violation::Epoch { .. }));
+    assert_matches!(first_violation(&ops), Violation::Epoch { .. });
 }
 
 #[test]

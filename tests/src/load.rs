@@ -9,6 +9,7 @@ mod handover;
 mod merged;
 mod watcher;
 
+use std::assert_matches;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
@@ -117,8 +118,9 @@ impl Load {
         setup.caller.create_hubs(HUBS).await;
         let all: Vec<Device> = (0..DEVICES).collect();
         let created = setup.write(all.iter().map(|device| (*device, device % HUBS)).collect()).await;
-        assert!(
-            matches!(created, OpOutcome::Accepted { .. }),
+        assert_matches!(
+            created,
+            OpOutcome::Accepted { .. },
             "the devices of the load could not be created: {created:?}"
         );
         // Wait until every node has the devices, so that even a stale local lookup finds them.

@@ -12,7 +12,6 @@ mod failure;
 mod routes;
 mod watch;
 
-use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -75,7 +74,7 @@ pub fn serve(listener: TcpListener, resolver: Resolver, stop: BoxFuture<'_, ()>)
             let _ = stream.set_nodelay(true);
             let agent = Arc::clone(&agent);
             let service = hyper::service::service_fn(move |request| {
-                routes::serve(Arc::clone(&agent), peer.ip().to_string(), request).map(Ok::<_, Infallible>)
+                routes::serve(Arc::clone(&agent), peer.ip().to_string(), request).map(Ok::<_, !>)
             });
             let mut http = http1::Builder::new();
             http.timer(TokioTimer::new()).header_read_timeout(HEADER_TIMEOUT).max_buf_size(BUFFER_BYTES_MAX);
@@ -90,7 +89,7 @@ pub fn serve(listener: TcpListener, resolver: Resolver, stop: BoxFuture<'_, ()>)
         tokio::select! {
             _ = accept_loop::run(listener, stop, &mut admit) => {}
             () = become_ready => {}
-            () = certificates::watch_client(agent.resolver.client()) => {}
+            never = certificates::watch_client(agent.resolver.client()) => never,
         }
         resolution::save_cache(&agent.resolver).await;
     })

@@ -161,8 +161,8 @@ impl Tls {
         Ok((TlsStream::new(stream.into(), watch), identity))
     }
 
-    /// Reloads the files periodically. Never returns.
-    pub async fn reload_loop(self) {
+    /// Reloads the files periodically.
+    pub async fn reload_loop(self) -> ! {
         loop {
             tokio::time::sleep(RELOAD_INTERVAL).await;
             self.reload().await;

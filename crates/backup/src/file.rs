@@ -227,6 +227,7 @@ fn read_header(records: &mut RecordReader<'_>) -> Result<Header, BackupError> {
 
 #[cfg(test)]
 mod tests {
+
     use super::*;
 
     #[test]

@@ -102,6 +102,8 @@ impl KeyPair {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     #[test]
@@ -111,6 +113,6 @@ mod tests {
         assert_eq!(Keys::parse(&file).unwrap().0.len(), 2);
         let texts = [classic.recipient, post_quantum.to_public().to_string()];
         assert!(texts.chunks(1).all(|text| !Recipients::parse(text).unwrap().is_empty()));
-        assert!(matches!(Recipients::parse(&texts), Err(KeyError::MixedRecipients)));
+        assert_matches!(Recipients::parse(&texts), Err(KeyError::MixedRecipients));
     }
 }

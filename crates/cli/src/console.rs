@@ -1,6 +1,5 @@
 //! `berth console`: serves the web console on loopback, for browsers that have no credentials for the cluster.
 
-use std::convert::Infallible;
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -87,7 +86,7 @@ async fn serve(
     mut request: Request<Incoming>,
     prefix: String,
     cluster: RemoteCluster,
-) -> Result<Response<Body>, Infallible> {
+) -> Result<Response<Body>, !> {
     let path = request.uri().path_and_query().and_then(|path| path.as_str().strip_prefix(&prefix));
     let Some(uri) = path.filter(|path| path.starts_with('/')).and_then(|path| path.parse().ok()) else {
         let hint = Bytes::from_static(b"Open the full address that `berth console` printed.\n");

@@ -5,7 +5,6 @@
 
 use std::any::TypeId;
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::ffi::OsString;
 
 use berth_client::v1;
@@ -120,6 +119,6 @@ fn with_hosts(command: Command, path: &[String], hosts: &Hosts) -> Command {
         if arg.get_value_parser().type_id() == TypeId::of::<HubName>() {
             return arg.value_parser(move |typed: &str| HubName::parse(&host(typed)));
         }
-        arg.value_parser(move |typed: &str| Ok::<_, Infallible>(host(typed)))
+        arg.value_parser(move |typed: &str| Ok::<_, !>(host(typed)))
     })
 }

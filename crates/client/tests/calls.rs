@@ -4,6 +4,7 @@
 #[path = "resolver/status.rs"]
 mod status;
 
+use std::assert_matches;
 use std::collections::VecDeque;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -363,7 +364,7 @@ async fn circular_leader_hints_stop_at_attempt_limit() {
     a.script.lock().unwrap().extend(vec![not_leader(&address_b); 100]);
     b.script.lock().unwrap().extend(vec![not_leader(&address_a); 100]);
     let error = client(&[&address_a, &address_b]).assign(assign()).await.unwrap_err();
-    assert!(matches!(error.api_error(), Some(ApiError::NotLeader { .. })), "{error}");
+    assert_matches!(error.api_error(), Some(ApiError::NotLeader { .. }), "{error}");
     assert!(error.is_unavailable());
     assert_eq!(a.ids().len() + b.ids().len(), 6);
 }
@@ -395,7 +396,7 @@ async fn outcome_stays_unknown_after_disk_full_rejection() {
     assert_eq!(Some(request_id), node.ids().first());
     node.script.lock().unwrap().push_back(full());
     let error = client.assign(assign()).await.unwrap_err();
-    assert!(matches!(error, Error::Refused { .. }), "no earlier attempt had an unknown outcome: {error}");
+    assert_matches!(error, Error::Refused { .. }, "no earlier attempt had an unknown outcome: {error}");
 }
 
 #[tokio::test]
@@ -446,7 +447,7 @@ async fn read_skips_node_that_closes_with_enhance_your_calm() {
 #[tokio::test]
 async fn write_that_meets_enhance_your_calm_has_unknown_outcome() {
     let error = client(&[&serve_goaway().await]).assign(assign()).await.unwrap_err();
-    assert!(matches!(error, Error::OutcomeUnknown { .. }), "{error}");
+    assert_matches!(error, Error::OutcomeUnknown { .. });
 }
 
 fn expired(kept_since: u64) -> MockReply {
@@ -472,12 +473,12 @@ async fn expired_request_id_is_replaced() {
     // After an unknown outcome, a new ID could apply the write twice.
     node.script.lock().unwrap().extend([MockReply::Disconnect, expired(future_ms)]);
     let error = client.assign(assign()).await.unwrap_err();
-    assert!(matches!(error, Error::OutcomeUnknown { .. }), "{error}");
+    assert_matches!(error, Error::OutcomeUnknown { .. });
     // The client never replaces an ID that the caller chose.
     node.script.lock().unwrap().push_back(expired(future_ms));
     let chosen = v1::AssignRequest { request_id: ids[0].clone(), ..assign() };
     let error = client.assign(chosen).await.unwrap_err();
-    assert!(matches!(error, Error::Refused { .. }), "{error}");
+    assert_matches!(error, Error::Refused { .. });
 }
 
 #[tokio::test]
@@ -497,7 +498,7 @@ async fn read_skips_unreachable_and_lagging_nodes() {
     let client = client(&["127.0.0.1:1", &slow.serve().await, &good.serve().await]);
     for _ in 0..6 {
         let response = client.lookup("a", linearizable()).await.unwrap();
-        assert!(matches!(response.result, Some(v1::lookup_response::Result::Found(_))));
+        assert_matches!(response.result, Some(v1::lookup_response::Result::Found(_)));
     }
     assert_eq!(client.token().unwrap(), b"at-5");
 }
@@ -505,11 +506,12 @@ async fn read_skips_unreachable_and_lagging_nodes() {
 #[tokio::test]
 async fn unavailable_error_lists_addresses() {
     let error = client(&["127.0.0.1:1"]).lookup("a", None).await.unwrap_err();
-    assert!(matches!(error, Error::Unavailable { .. }), "{error}");
+    assert_matches!(error, Error::Unavailable { .. });
     assert!(error.to_string().contains("127.0.0.1:1"), "{error}");
     let error = client(&["127.0.0.1:1"]).assign(assign()).await.unwrap_err();
-    assert!(
-        matches!(error, Error::Unavailable { .. }),
+    assert_matches!(
+        error,
+        Error::Unavailable { .. },
         "a write that was never sent has a known outcome: {error}"
     );
 }
@@ -585,8 +587,9 @@ async fn import_with_unknown_outcome_keeps_expired_id() {
     node.breaks_after.lock().unwrap().push_back(0);
     let client = client(&[&node.serve().await]);
     let error = client.import(v1::ImportStart::default(), ten_chunks(), |_| ()).await.unwrap_err();
-    assert!(
-        matches!(error.api_error(), Some(ApiError::Rejected(berth_core::Rejection::RequestIdExpired { .. }))),
+    assert_matches!(
+        error.api_error(),
+        Some(ApiError::Rejected(berth_core::Rejection::RequestIdExpired { .. })),
         "{error}"
     );
 }
@@ -598,8 +601,9 @@ async fn resumed_import_fails_on_expired_id() {
     let client = client(&[&node.serve().await]);
     let start = v1::ImportStart { import_id: client.new_request_id(), ..Default::default() };
     let error = client.resume_import(start, ten_chunks(), |_| ()).await.unwrap_err();
-    assert!(
-        matches!(error.api_error(), Some(ApiError::Rejected(berth_core::Rejection::RequestIdExpired { .. }))),
+    assert_matches!(
+        error.api_error(),
+        Some(ApiError::Rejected(berth_core::Rejection::RequestIdExpired { .. })),
         "{error}"
     );
     assert_eq!(node.import_ids.lock().unwrap().len(), 1);
@@ -617,7 +621,7 @@ async fn list_paginates_and_truncated_export_fails() {
     let mut parts = client.export(v1::ExportRequest::default()).await.unwrap();
     assert!(parts.next().await.unwrap().is_some());
     let error = parts.next().await.unwrap_err();
-    assert!(matches!(error, Error::Protocol { .. }), "{error}");
+    assert_matches!(error, Error::Protocol { .. });
 }
 
 #[tokio::test]

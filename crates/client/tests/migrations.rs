@@ -4,6 +4,7 @@
 #[path = "resolver/status.rs"]
 mod status;
 
+use std::assert_matches;
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
@@ -314,7 +315,7 @@ async fn broken_staging_is_unavailable_and_not_resumed() {
     let client = client(&[&node.serve().await]);
     let (chunks, _) = many_chunks();
     let error = client.stage_migration(start(), chunks, |_| ()).await.unwrap_err();
-    assert!(matches!(error, Error::Refused { code: Code::Unavailable, .. }), "{error}");
+    assert_matches!(error, Error::Refused { code: Code::Unavailable, .. });
     assert!(error.is_unavailable() && error.to_string().contains("the connection broke"), "{error}");
     assert_eq!(node.ids().len(), 1);
 }

@@ -250,7 +250,7 @@ async fn digest(client: &Client, args: DigestArgs, screen: &mut Screen) -> Resul
     });
     let miscounted =
         digests.iter().any(|response| response.recount.as_ref().is_some_and(|recount| !recount.agrees));
-    let is_comparable = digests.windows(2).all(|pair| pair[0].applied_index == pair[1].applied_index);
+    let is_comparable = digests.array_windows().all(|[one, next]| one.applied_index == next.applied_index);
     // The leader's log is read after the digests, so it must reach every one of them.
     let later = match leader.filter(|_| !is_comparable) {
         Some(leader) => match forwarded_status(client, &leader).await {

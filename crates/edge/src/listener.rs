@@ -34,7 +34,6 @@ mod share;
 mod stream;
 mod supervise;
 
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -87,7 +86,7 @@ pub type Handler = Arc<HandlerFn>;
 /// The function behind a [`Handler`].
 pub type HandlerFn = dyn Fn(Request<RequestBody>, Arc<Account>) -> ResponseFuture + Send + Sync;
 /// The future that a [`Handler`] returns.
-pub type ResponseFuture = BoxFuture<'static, Result<Response<Body>, Infallible>>;
+pub type ResponseFuture = BoxFuture<'static, Result<Response<Body>, !>>;
 
 /// The public services behind their layers.
 pub struct ClientEdge {

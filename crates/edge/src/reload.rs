@@ -52,7 +52,7 @@ pub(crate) fn read_regular(path: &Path) -> io::Result<String> {
     read_text(path)
 }
 
-/// Follows `azure.hub_credentials` in a configuration file. Never returns.
+/// Follows `azure.hub_credentials` in a configuration file.
 ///
 /// `parse` extracts the table from the file's text. `apply` gets each usable table, or the reason why `current` stays.
 pub fn follow_hub_credentials<'a>(
@@ -61,7 +61,7 @@ pub fn follow_hub_credentials<'a>(
     mut current: HubCredentials,
     loader: &'a CredentialLoader,
     apply: &'a (dyn Fn(Result<LoadedHubCredentials, String>) + Sync),
-) -> BoxFuture<'a, ()> {
+) -> BoxFuture<'a, !> {
     Box::pin(async move {
         let (mut file, mut pending, mut reported) = (FileWatcher::new(path), None, None);
         loop {

@@ -31,11 +31,11 @@ pub enum Task {
 
 impl Task {
     /// Each start calls `run` with a clone of `shared`. `run` must cope with whatever a panic leaves in shared state.
-    pub fn restartable<S: Clone + Send + 'static, F: Future<Output = ()> + Send + 'static>(
+    pub fn restartable<S: Clone + Send + 'static, F: Future + Send + 'static>(
         shared: S,
         run: impl Fn(S) -> F + Send + 'static,
     ) -> Self {
-        Self::Restartable(Box::new(move || run(shared.clone()).boxed()))
+        Self::Restartable(Box::new(move || run(shared.clone()).map(drop).boxed()))
     }
 
     pub fn essential(task: impl Future<Output = ()> + Send + 'static) -> Self {

@@ -16,8 +16,8 @@ const WARNING_INTERVAL: Duration = Duration::from_hours(24);
 /// After the expiry, every call fails, so the cause must stand near each failure.
 const ERROR_INTERVAL: Duration = Duration::from_mins(1);
 
-/// Follows the files of the client's certificate, and logs when it is about to expire. Never returns.
-pub fn watch_client(client: &Client) -> BoxFuture<'static, ()> {
+/// Follows the files of the client's certificate, and logs when it is about to expire.
+pub fn watch_client(client: &Client) -> BoxFuture<'static, !> {
     let tls = client.tls().cloned();
     Box::pin(async move {
         let Some(tls) = tls else { return std::future::pending().await };

@@ -108,11 +108,11 @@ impl HubClients {
         Ok(hubs)
     }
 
-    /// Applies changes to the hub credentials in the configuration file. Never returns.
-    pub(crate) async fn follow(&self, file: &Path) {
+    /// Applies changes to the hub credentials in the configuration file.
+    pub(crate) async fn follow(&self, file: &Path) -> ! {
         let current = self.table.read().credentials.clone();
         let apply = |result: Result<_, String>| result.map_or((), |loaded| self.replace(loaded));
-        follow_hub_credentials(file, hub_credentials_in, current, &self.loader, &apply).await;
+        follow_hub_credentials(file, hub_credentials_in, current, &self.loader, &apply).await
     }
 
     /// Hubs whose entry is unchanged keep their permits and their AMQP connection.

@@ -1,6 +1,5 @@
 //! The listeners and the HTTP/1.1 server: optional TLS, connection timeouts and graceful shutdown.
 
-use std::convert::Infallible;
 use std::error::Error;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -183,7 +182,7 @@ where
             }
             state.is_authenticated.fetch_or(implies_authenticated(response.status()), Ordering::Relaxed);
             state.has_active_call.store(false, Ordering::Relaxed);
-            Ok::<_, Infallible>(response)
+            Ok::<_, !>(response)
         }
     });
     let mut http = http1::Builder::new();

@@ -50,8 +50,8 @@ impl Authorizer {
         Ok(Self { hosts, policies: policies.collect::<Result<_, CredentialError>>()?, entra })
     }
 
-    /// Reloads the keys periodically. Never returns.
-    pub(crate) async fn reload_loop(&self) {
+    /// Reloads the keys periodically.
+    pub(crate) async fn reload_loop(&self) -> ! {
         loop {
             tokio::time::sleep(KEY_RELOAD_INTERVAL).await;
             self.reload_keys().await;

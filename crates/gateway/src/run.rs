@@ -9,6 +9,7 @@ use berth_client::{Client, Options, Resolver, ResolverOptions, Source};
 use berth_frontend::certificates::{self, CertificateCollector};
 use berth_frontend::resolution;
 use berth_host::net::TcpListener;
+use futures_util::FutureExt as _;
 use futures_util::future::{BoxFuture, OptionFuture};
 use http_body_util::{Either, Full};
 use prometheus_client::metrics::gauge::Gauge;
@@ -219,7 +220,7 @@ impl Gateway {
         });
         let _background = [
             AbortOnDrop::spawn(become_ready(resolver.clone(), readiness.clone())),
-            AbortOnDrop::spawn(certificates::watch_client(resolver.client())),
+            AbortOnDrop::spawn(certificates::watch_client(resolver.client()).map(drop)),
             AbortOnDrop::spawn(recheck_task),
             renewal,
             keys,

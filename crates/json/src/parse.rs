@@ -148,6 +148,8 @@ pub fn from_hex(text: &str) -> Option<Vec<u8>> {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     #[test]
@@ -163,10 +165,10 @@ mod tests {
     #[test]
     fn consistency_levels_parse() {
         let level = |text| consistency(text).unwrap().level.unwrap();
-        assert!(matches!(level("linearizable"), Level::Linearizable(_)));
-        assert!(matches!(level("local"), Level::Local(_)));
-        assert!(matches!(level("bounded:2s"), Level::Bounded(age) if age.seconds == 2));
-        assert!(matches!(level("at-least:0aff"), Level::AtLeast(token) if token.as_ref() == [0x0a, 0xff]));
+        assert_matches!(level("linearizable"), Level::Linearizable(_));
+        assert_matches!(level("local"), Level::Local(_));
+        assert_matches!(level("bounded:2s"), Level::Bounded(age) if age.seconds == 2);
+        assert_matches!(level("at-least:0aff"), Level::AtLeast(token) if token.as_ref() == [0x0a, 0xff]);
         for invalid in
             ["", "strong", "bounded", "bounded:2", "at-least:", "at-least:0", "at-least:zz", "local:1"]
         {

@@ -154,7 +154,7 @@ async fn compare_replicas(devices: u64, cluster: &Client, nodes: &LocalCluster) 
         })?;
         digests.push((response.applied_index, response.digest));
     }
-    let is_equal = digests.windows(2).all(|pair| pair[0] == pair[1]);
+    let is_equal = digests.array_windows().all(|[one, next]| one == next);
     check(is_equal, || format!("the replicas differ: {digests:?}"))
 }
 

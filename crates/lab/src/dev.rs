@@ -7,7 +7,6 @@ mod fleet;
 mod nodes;
 mod summary;
 
-use std::convert::Infallible;
 use std::future::pending;
 use std::path::Path;
 
@@ -59,7 +58,7 @@ pub fn run(args: DevArgs, screen: &mut Screen) -> CommandFuture<'_> {
     })
 }
 
-async fn serve(args: &DevArgs, dir: &Path, screen: &mut Screen) -> Result<Infallible, Failure> {
+async fn serve(args: &DevArgs, dir: &Path, screen: &mut Screen) -> Result<!, Failure> {
     let addresses = Addresses::choose(args.nodes, args.random_ports)?;
     let azure = fleet::start(dir, args, &addresses).await?;
     let mut nodes = Nodes::start(dir, &addresses.nodes, &azure)?;

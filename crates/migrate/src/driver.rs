@@ -66,8 +66,7 @@ impl Driver {
         }
     }
 
-    /// Never returns.
-    pub async fn run(mut self) {
+    pub async fn run(mut self) -> ! {
         let mut positions = self.directory.positions();
         loop {
             match self.run_round().await {

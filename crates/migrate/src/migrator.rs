@@ -14,6 +14,7 @@ use berth_edge::tasks::Task;
 use berth_proto::{internal as peer, v1};
 use berth_reconcile::{Doctor, Leader, QueryResult, Reconciler};
 use berth_store::machine::Snapshot;
+use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 
@@ -316,12 +317,12 @@ impl Migrator {
         }
     }
 
-    fn task<F: Future<Output = ()> + Send>(
+    fn task<F: Future + Send>(
         self: &Arc<Self>,
         run: impl Fn(Arc<Moves>) -> F + Send + Sync + 'static,
     ) -> Task {
         Task::restartable((Arc::clone(self), Arc::new(run)), async |(migrator, run)| {
-            migrator.reconciler.while_leading(|leader| run(migrator.moves_of(leader))).await;
+            migrator.reconciler.while_leading(|leader| run(migrator.moves_of(leader)).map(drop)).await;
         })
     }
 

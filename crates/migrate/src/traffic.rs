@@ -75,8 +75,7 @@ impl TrafficSwitcher {
         Self { term, arm, audit, retries: BTreeMap::new(), unsure_until_ms, unconfirmed: BTreeSet::new() }
     }
 
-    /// Never returns.
-    pub async fn run(mut self) {
+    pub async fn run(mut self) -> ! {
         if let Some(arm) = &self.arm {
             arm.start_term();
         }

@@ -64,8 +64,8 @@ impl Moves {
         Some(blocker)
     }
 
-    /// Keeps the gauge of blocked migrations current. Never returns.
-    pub async fn count_blocked(&self) {
+    /// Keeps the gauge of blocked migrations current.
+    pub async fn count_blocked(&self) -> ! {
         let term = &self.leader.term;
         loop {
             term.clock.idle(GAUGE_INTERVAL).await;

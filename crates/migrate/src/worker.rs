@@ -43,8 +43,8 @@ const IDLE_INTERVAL: Duration = Duration::from_millis(500);
 /// Maximum sleep, so that a worker notices changed migrations.
 const SLEEP_MAX: Duration = Duration::from_secs(1);
 
-/// Runs one worker for each scope. Never returns.
-pub async fn move_members(moves: Arc<Moves>) {
+/// Runs one worker for each scope.
+pub async fn move_members(moves: Arc<Moves>) -> ! {
     let term = &moves.leader.term;
     let mut tasks = Tasks::new(term.raft.panics());
     let mut served = BTreeSet::new();

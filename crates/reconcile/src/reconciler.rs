@@ -122,11 +122,11 @@ impl Reconciler {
         self.latest.lock().term.azure.has_credential(hub)
     }
 
-    /// Runs `task` during each term in which this node is the leader. Never returns.
+    /// Runs `task` during each term in which this node is the leader.
     ///
     /// The task starts after a read barrier, so it sees all writes of earlier leaders. When the term ends, the task is
     /// dropped and not polled again. It must therefore be cancel-safe. After a panic, it starts again with the same [`Leader`].
-    pub async fn while_leading<F: Future<Output = ()>>(&self, mut task: impl FnMut(Arc<Leader>) -> F) {
+    pub async fn while_leading<F: Future<Output = ()>>(&self, mut task: impl FnMut(Arc<Leader>) -> F) -> ! {
         loop {
             if let Some(leader) = self.leader()
                 && self.directory.barrier().await.is_ok()

@@ -1,7 +1,6 @@
 //! The HTTP listener for metrics, probes and the allocation hook. It is separate from the client listener, so
 //! that it responds even when the client limits are reached.
 
-use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::pin::pin;
 use std::sync::Arc;
@@ -156,7 +155,7 @@ async fn serve_connection(accepted: AcceptedConnection<MaybeTls>, routes: Arc<Ro
             let result = tokio::time::timeout(RESPONSE_TIMEOUT, response).await;
             drop(active);
             let timed_out = |_| text(StatusCode::SERVICE_UNAVAILABLE, "the request timed out; try again\n");
-            Ok::<_, Infallible>(result.unwrap_or_else(timed_out))
+            Ok::<_, !>(result.unwrap_or_else(timed_out))
         }
     });
     let mut connection = pin!(

@@ -342,6 +342,8 @@ impl<'a> FrameCursor<'a> {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use proptest::prelude::*;
 
     use super::*;
@@ -410,9 +412,9 @@ mod tests {
     #[test]
     fn encoding_enforces_limits() {
         let many = vec![Bytes::new(); FRAME_COMMANDS_MAX + 1];
-        assert!(matches!(Payload::commands(0, &many), Err(PayloadError::TooLarge { .. })));
+        assert_matches!(Payload::commands(0, &many), Err(PayloadError::TooLarge { .. }));
         let half = Bytes::from(vec![0; FRAME_BYTES_MAX / 2 + 1]);
-        assert!(matches!(Payload::commands(0, &[half.clone(), half]), Err(PayloadError::TooLarge { .. })));
+        assert_matches!(Payload::commands(0, &[half.clone(), half]), Err(PayloadError::TooLarge { .. }));
         let largest = Bytes::from(vec![0; COMMAND_BYTES_MAX]);
         assert!(Payload::commands(0, &[largest]).unwrap().as_slice().len() <= PAYLOAD_BYTES_MAX);
     }

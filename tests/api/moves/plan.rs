@@ -1,5 +1,6 @@
 //! Migration plans, which predict a migration without writing anything.
 
+use std::assert_matches;
 use std::collections::BTreeMap;
 
 use berth_proto::v1::plan_migration_request::Message;
@@ -253,7 +254,7 @@ async fn stale_plan_token_is_rejected() {
         }
         let (code, error) = expect_error(test.create_planned(spec, &token).await);
         assert_eq!(code, Code::FailedPrecondition);
-        assert!(matches!(error, ApiError::StalePlan { planned_at: 1.. }), "{error}");
+        assert_matches!(error, ApiError::StalePlan { planned_at: 1.. });
     }
     let again = test.try_plan(hub_cut_over(), &[]).await.unwrap().into_inner().plan_token;
     test.create_planned(hub_cut_over(), &again).await.unwrap();

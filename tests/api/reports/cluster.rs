@@ -1,5 +1,6 @@
 //! A three-node cluster that shares one mock of Azure, and scenarios that run on it.
 
+use std::assert_matches;
 use std::ops::Deref;
 use std::sync::Arc;
 use std::time::Duration;
@@ -101,13 +102,11 @@ impl TestCluster {
                 {
                     Ok(response) => break response.into_inner().result,
                     // An election is in progress, or the budget is exhausted.
-                    Err(status) => assert!(
-                        matches!(
-                            status.code(),
-                            tonic::Code::Unavailable
-                                | tonic::Code::ResourceExhausted
-                                | tonic::Code::FailedPrecondition
-                        ),
+                    Err(status) => assert_matches!(
+                        status.code(),
+                        tonic::Code::Unavailable
+                            | tonic::Code::ResourceExhausted
+                            | tonic::Code::FailedPrecondition,
                         "{status:?}"
                     ),
                 }

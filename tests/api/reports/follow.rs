@@ -1,5 +1,6 @@
 //! `Follow`, and the checks that keep its answers fresh.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use berth_consensus::raft::Clock as _;
@@ -195,7 +196,7 @@ async fn any_node_continues_an_operation() {
     cluster.azure_api.set_registration(ID, Ok(Some(ObservedRegistration::Assigning)));
     let call = follow(&cluster.nodes[0], b"", Unspecified).await;
     let wait = follow(&cluster.nodes[1], &call.token, NotFound).await;
-    assert!(matches!(wait.next, Some(Next::WaitMs(_))), "{wait:?}");
+    assert_matches!(wait.next, Some(Next::WaitMs(_)), "{wait:?}");
     assign(&cluster, HUB_2).await;
     assert_eq!(hub(&follow(&cluster.nodes[2], &wait.token, Unspecified).await), HUB_2);
     cluster.stop().await;

@@ -1,5 +1,6 @@
 //! Operator RPCs: reconciling one device, listing and resolving drift, budgets and grants.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use berth_consensus::raft::Clock as _;
@@ -113,7 +114,7 @@ async fn reconcile_device_bypasses_the_cache() {
         assert_eq!(response.finding(), ReportFinding::NotVerified, "{response:?}");
         assert!(response.problem.contains("DPS is down"), "{}", response.problem);
     }
-    assert!(matches!(test.reconcile("no id").await, Err(ApiError::Invalid(_))));
+    assert_matches!(test.reconcile("no id").await, Err(ApiError::Invalid(_)));
     test.bed.stop().await;
 }
 
@@ -245,7 +246,7 @@ async fn adopt_verifies_the_drift_again() {
     test.reconcile("e-1").await.unwrap();
     assert_eq!(test.resolve(adopt("e-1")).await.unwrap_err().reason(), "DRIFT_STANDS");
     for bad in [adopt("no id"), v1::ResolveDriftRequest { how: 0, ..adopt("d-3") }] {
-        assert!(matches!(test.resolve(bad).await, Err(ApiError::Invalid(_))));
+        assert_matches!(test.resolve(bad).await, Err(ApiError::Invalid(_)));
     }
     test.bed.stop().await;
 }

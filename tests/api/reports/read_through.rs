@@ -1,5 +1,6 @@
 //! Lookups of devices that the directory does not have.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use berth_core::reconcile::{ObservedIdentity, ObservedRegistration};
@@ -44,7 +45,7 @@ async fn concurrent_lookups_adopt_device_with_one_query() {
     bed.azure_api.set_registration("new-1", Ok(Some(assigned("new-1", HUB_2, None))));
     let local =
         bed.server.lookups.lookup(lookup_request("new-1", Consistency::Local)).await.unwrap().into_inner();
-    assert!(matches!(local.result, Some(LookupOutcome::Negative(_))), "{local:?}");
+    assert_matches!(local.result, Some(LookupOutcome::Negative(_)), "{local:?}");
     assert_eq!(bed.azure_api.calls(), 0, "a local lookup must not read through");
     bed.azure_api.hold();
     let lookups: Vec<_> = (0..300)
@@ -59,10 +60,7 @@ async fn concurrent_lookups_adopt_device_with_one_query() {
     bed.azure_api.release();
     for lookup in lookups {
         let response = lookup.await.unwrap().unwrap().into_inner();
-        assert!(
-            matches!(&response.result, Some(LookupOutcome::Found(found)) if found.hub == HUB_2),
-            "{response:?}"
-        );
+        assert_matches!(&response.result, Some(LookupOutcome::Found(found)) if found.hub == HUB_2, "{response:?}");
     }
     assert_eq!((bed.azure_api.registration_queries(), bed.azure_api.calls()), (1, 1));
     let mapping = bed.server.get("new-1").await.unwrap();
@@ -91,7 +89,7 @@ async fn newest_registration_wins_across_scopes() {
     bed.azure_api.set_registration("0ne00000099/d-3", Ok(Some(unknown_hub)));
     for _ in 0..20 {
         let error = look_up(&mut bed, "d-3").await.unwrap_err();
-        assert!(matches!(error, ApiError::NotAdopted { .. }), "{error:?}");
+        assert_matches!(error, ApiError::NotAdopted { .. });
     }
     assert_eq!(bed.azure_api.calls(), 6, "two for each device");
     bed.stop().await;
@@ -358,7 +356,7 @@ async fn resolver_repeats_an_unknown_device_only_if_a_scope_reads_through() {
         bed.server.topology.apply(apply(topology)).await.unwrap();
         let before = bed.metric(UNKNOWN).await;
         let error = resolver.resolve("stranger").await.unwrap_err();
-        assert!(matches!(&error, berth_client::ResolveError::NoHub(no_hub) if no_hub.confirmed), "{error}");
+        assert_matches!(&error, berth_client::ResolveError::NoHub(no_hub) if no_hub.confirmed);
         assert_eq!(bed.metric(UNKNOWN).await - before, lookups);
     }
     bed.stop().await;

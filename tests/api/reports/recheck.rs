@@ -1,5 +1,6 @@
 //! Lookups that query Azure again for a device whose mapping has no usable hub.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use berth_consensus::raft::Clock as _;
@@ -62,7 +63,7 @@ async fn lookup_rechecks_negative_result_after_expiry() {
     bed.clock.advance(Duration::from_secs(60));
     let local =
         bed.server.lookups.lookup(lookup_request("d-1", Consistency::Local)).await.unwrap().into_inner();
-    assert!(matches!(local.result, Some(LookupOutcome::Negative(_))), "{local:?}");
+    assert_matches!(local.result, Some(LookupOutcome::Negative(_)), "{local:?}");
     assert_eq!(bed.azure_api.calls(), calls, "a local lookup must not query Azure");
     assert_eq!(look_up(&mut bed, "d-1").await.unwrap(), HUB_2);
     assert_eq!(bed.azure_api.calls(), calls + 1);

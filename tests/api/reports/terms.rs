@@ -1,5 +1,7 @@
 //! Reconciliation across leader changes.
 
+use std::assert_matches;
+
 use berth_core::reconcile::ObservedIdentity;
 use berth_proto::convert::Consistency;
 use berth_proto::v1;
@@ -51,8 +53,9 @@ async fn query_result_from_earlier_term_is_dropped() {
         cluster.azure_api.release();
         match report.await.unwrap() {
             // The report timed out, or its result was dropped.
-            Ok(response) => assert!(
-                matches!(response.get_ref().finding(), ReportFinding::Stale | ReportFinding::NotVerified),
+            Ok(response) => assert_matches!(
+                response.get_ref().finding(),
+                ReportFinding::Stale | ReportFinding::NotVerified,
                 "{response:?}"
             ),
             // The node is no longer the leader.
@@ -114,8 +117,9 @@ async fn reelected_leader_starts_with_empty_state() {
         loop {
             match lookups.report(make_request(epoch)).await {
                 Ok(response) if response.get_ref().finding() == ReportFinding::Negative => return,
-                Ok(response) => assert!(
-                    matches!(response.get_ref().finding(), ReportFinding::Stale | ReportFinding::NotVerified),
+                Ok(response) => assert_matches!(
+                    response.get_ref().finding(),
+                    ReportFinding::Stale | ReportFinding::NotVerified,
                     "{response:?}"
                 ),
                 Err(status) => assert_eq!(status.code(), tonic::Code::Unavailable, "{status:?}"),

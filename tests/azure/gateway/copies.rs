@@ -1,5 +1,7 @@
 //! Disabling, deleting and enabling a device that has an identity at both hubs of its move.
 
+use std::assert_matches;
+
 use berth_azure::IfMatch;
 use berth_azure::hub::{MethodCall, Service};
 use berth_sim::{apply, simulated};
@@ -213,7 +215,7 @@ async fn deletion_outside_a_move_is_one_call_to_azure() {
         text.lines()
             .filter(|line| line.starts_with("berth_gateway_hub_requests_total") && !line.ends_with(" 0")),
     );
-    assert!(matches!(requests[..], [line] if line.ends_with(" 1")), "{requests:?}");
+    assert_matches!(requests[..], [line] if line.ends_with(" 1"), "{requests:?}");
     assert_eq!(statuses(&test).await, ["gone", "enabled"]);
     test.stop().await;
 }

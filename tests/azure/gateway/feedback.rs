@@ -1,5 +1,6 @@
 //! Delivery feedback from several hubs, and the gateway's AMQP connections to them.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use berth_amqp::{Address, Client, Feedback, FeedbackReceiver, Message, Settlement};
@@ -54,7 +55,7 @@ async fn expect_batch(receiver: &mut FeedbackReceiver, id: &str) -> Feedback {
 /// Polls over HTTPS. Returns the message ID and the lock token.
 async fn poll(test: &GatewayTest) -> Option<(String, String)> {
     let (status, headers, body) = send(&test.app, Method::GET, &PATH, HeaderMap::new(), "").await;
-    assert!(matches!(status, 200 | 204), "{status}: {body}");
+    assert_matches!(status, 200 | 204, "{status}: {body}");
     let lock = || headers["etag"].to_str().unwrap().trim_matches('"').to_owned();
     (status == 200).then(|| (message_id(body.as_bytes()), lock()))
 }

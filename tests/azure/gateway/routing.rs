@@ -1,5 +1,6 @@
 //! Gateway routing for disabled, new and migrating devices, and for slow or failing hubs.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use berth_azure::hub::{DeviceStatus, Identity, MethodCall};
@@ -265,7 +266,7 @@ async fn slow_hub_cannot_take_all_method_slots() {
     }
     // One slot is reserved for other hubs.
     let error = callers.join_next().await.unwrap().unwrap().unwrap_err();
-    assert!(matches!(error, berth_azure::AzureError::Throttled { .. }), "{error}");
+    assert_matches!(error, berth_azure::AzureError::Throttled { .. });
     test.app.invoke(&device("b-000000"), &MethodCall::new("ping")).await.unwrap();
     assert_eq!(callers.len(), LIMIT - 1);
 }

@@ -1,5 +1,6 @@
 //! The resolver's DPS fallback while the whole cluster is down.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use berth_client::{
@@ -48,13 +49,13 @@ async fn dps_fallback_stays_within_its_grant() {
     }
     assert_eq!(resolver.stats().dps_operations_left, left - 1, "twenty lookups should share one DPS query");
     let unknown = resolver.resolve("d-000009").await.unwrap_err();
-    assert!(matches!(&unknown, ResolveError::Failed(error) if error.is_unavailable()), "{unknown}");
+    assert_matches!(&unknown, ResolveError::Failed(error) if error.is_unavailable());
     for n in 10..40 {
         let _ = tokio::time::timeout(Duration::from_millis(50), resolver.resolve(&format!("d-{n:06}"))).await;
     }
     assert_eq!(resolver.stats().dps_operations_left, 0);
     let exhausted = resolver.resolve("d-000001").await.unwrap_err();
-    assert!(matches!(&exhausted, ResolveError::Failed(error) if error.is_unavailable()), "{exhausted}");
+    assert_matches!(&exhausted, ResolveError::Failed(error) if error.is_unavailable());
 }
 
 #[apply(simulated!)]

@@ -1,5 +1,6 @@
 //! One stamp's trouble must not reach the checks and sweeps of another.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use berth_azure::hub::DeviceStatus;
@@ -116,7 +117,7 @@ impl AzureBed {
         self.within(4, async || latest().await.state() != SweepState::Running).await;
         let sweep = latest().await;
         assert_eq!(sweep.state(), SweepState::Incomplete);
-        assert!(matches!(&sweep.problems[..], [problem] if problem.contains(service)), "{sweep:?}");
+        assert_matches!(&sweep.problems[..], [problem] if problem.contains(service), "{sweep:?}");
         let (_, status) = self.try_berth("status").await;
         assert!(status.contains(&format!("{service} (")), "{status}");
         sweep

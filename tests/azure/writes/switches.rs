@@ -1,5 +1,6 @@
 //! A migration has switched lookups without the device.
 
+use std::assert_matches;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
@@ -232,7 +233,7 @@ async fn resolver_fails_at_once_for_a_late_device() {
     let result =
         resolver(&bed).with_device(ID, call, async |at| Ok::<_, berth_azure::AzureError>(at.hub)).await;
     let Err(DeviceError::Unresolved(ResolveError::Failed(error))) = result else { panic!("{result:?}") };
-    assert!(matches!(error.api_error(), Some(ApiError::Unverified { .. })), "{error}");
+    assert_matches!(error.api_error(), Some(ApiError::Unverified { .. }), "{error}");
     bed.stop().await;
 }
 

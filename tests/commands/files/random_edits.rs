@@ -1,5 +1,6 @@
 //! Runs random edits, exports and imports. An import must name exactly the devices that lose something.
 
+use std::assert_matches;
 use std::collections::BTreeMap;
 
 use proptest::prelude::*;
@@ -118,7 +119,7 @@ proptest! {
             match step {
                 Step::Command(no, command) => {
                     let output = bed.berth(&Vec::from_iter(format!("device {command} d{no}").split(' ')));
-                    assert!(matches!(output.code, 0 | 3), "{}", output.err);
+                    assert_matches!(output.code, 0 | 3, "{}", output.err);
                 }
                 Step::Export => rows = export(&bed),
                 Step::ImportWithoutConsent => check_refusals(&bed, &rows),

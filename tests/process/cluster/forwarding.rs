@@ -1,5 +1,6 @@
 //! Followers forward leader-only calls.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use berth_client::{Client, Options};
@@ -119,7 +120,7 @@ async fn lost_writes_have_an_unknown_outcome() {
     let unary = devices.assign(request.clone()).await.unwrap_err();
     cluster.kill(leader);
     for status in [unary, acks.message().await.unwrap_err()] {
-        assert!(matches!(ApiError::from(&status), ApiError::OutcomeUnknown { .. }), "{status:?}");
+        assert_matches!(ApiError::from(&status), ApiError::OutcomeUnknown { .. }, "{status:?}");
     }
     assert!(client(&cluster, follower).assign(request).await.unwrap().created);
 }

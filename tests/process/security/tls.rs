@@ -1,5 +1,6 @@
 //! TLS on a node's listeners and between peers.
 
+use std::assert_matches;
 use std::io::ErrorKind::WouldBlock;
 use std::net::SocketAddr;
 use std::path::Path;
@@ -266,7 +267,7 @@ async fn silent_connections_block_no_caller_and_are_closed() {
     cluster.wait_all_ready().await;
     for mut socket in silent {
         let closed = tokio::time::timeout(WAIT_TIMEOUT, socket.read_u8()).await;
-        assert!(matches!(closed, Ok(Err(_))), "a silent connection stays open");
+        assert_matches!(closed, Ok(Err(_)), "a silent connection stays open");
     }
 }
 

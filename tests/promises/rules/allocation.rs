@@ -2,6 +2,8 @@
 
 mod routes;
 
+use std::assert_matches;
+
 use berth_core::allocation::{Allocation, AllocationError, AllocationRequest, allocate};
 use berth_core::migration::{MigrationSpec, Mode, Population, Ramp, Target, WaveSize};
 use berth_core::model::Model;
@@ -243,10 +245,10 @@ fn only_device_ids_are_case_sensitive() {
         ("other", "Valve#2"),
     ] {
         let error = allocate(&model, &request_for(id, Some(device))).unwrap_err();
-        assert!(matches!(error, AllocationError::Duplicate { .. }), "{id} {device}: {error}");
+        assert_matches!(error, AllocationError::Duplicate { .. }, "{id} {device}: {error}");
     }
     let other_scope = AllocationRequest { scope: SCOPES[1].parse().unwrap(), ..request_for("Pump-1", None) };
-    assert!(matches!(allocate(&model, &other_scope), Err(AllocationError::Duplicate { .. })));
+    assert_matches!(allocate(&model, &other_scope), Err(AllocationError::Duplicate { .. }));
     // A case variant with its own registration ID is a new device.
     let Ok(Allocation::Place { assign, .. }) = allocate(&model, &request_for("new", Some("PUMP-1"))) else {
         panic!()
@@ -381,7 +383,7 @@ fn member_keeps_hub_if_enrollment_lacks_target() {
     assert_eq!((hub, drift.class), (HUBS[0].parse().unwrap(), DriftClass::HubNotLinked));
     assert_eq!(drift.ours.hub, Some(HUBS[1].parse().unwrap()), "the drift must name the target");
     let neither = AllocationRequest { linked_hubs: vec![HUBS[2].parse().unwrap()], ..request };
-    assert!(matches!(allocate(&model, &neither), Err(AllocationError::HubNotLinked { .. })));
+    assert_matches!(allocate(&model, &neither), Err(AllocationError::HubNotLinked { .. }));
 }
 
 /// An error would fail the registration, although the device's current hub works.
@@ -399,7 +401,7 @@ fn device_keeps_dps_hub_if_mapped_hub_is_not_linked() {
         panic!()
     };
     assert_eq!((hub, drift.class), (HUBS[0].parse().unwrap(), DriftClass::HubNotLinked));
-    assert!(matches!(allocate(&model, &pinned_request(None)), Err(AllocationError::HubNotLinked { .. })));
+    assert_matches!(allocate(&model, &pinned_request(None)), Err(AllocationError::HubNotLinked { .. }));
     // A draining hub is better than none.
     let drain = HubPatch { state: Some(PlaceState::Draining), ..HubPatch::new(HUBS[0].parse().unwrap()) };
     let edit = TopologyEdit {

@@ -3,6 +3,7 @@
 mod bed;
 mod causes;
 
+use std::assert_matches;
 use std::collections::BTreeMap;
 
 use berth_core::{Revision, Timestamp};
@@ -104,10 +105,7 @@ fn check_streams(bed: &ChangeLogBed, selection: &Selection) {
     for (revision, state) in &bed.revisions {
         let events = bed.events(selection, Start::Revision(Revision(*revision)));
         if *revision < oldest {
-            assert!(
-                matches!(&events, Err(HistoryError::Trimmed(point)) if point.revision == oldest),
-                "{events:?}"
-            );
+            assert_matches!(&events, Err(HistoryError::Trimmed(point)) if point.revision == oldest);
             continue;
         }
         assert_eq!(events.unwrap(), bed.expected(selection, *revision), "events differ after {revision}");
@@ -196,9 +194,7 @@ fn position_between_backup_and_restore_is_refused() {
     bed.restore();
     let start = |start| Watcher::new(&bed.snapshot(), Selection::default(), start, false).map(drop);
     for lost in [Start::Revision(revision.next()), Start::Time(Timestamp(time.0 + 1))] {
-        assert!(
-            matches!(start(lost), Err(HistoryError::Lost { backup, .. }) if backup.revision == revision.0)
-        );
+        assert_matches!(start(lost), Err(HistoryError::Lost { backup, .. }) if backup.revision == revision.0);
     }
     let restore = bed.read(&Selection::default(), Start::Revision(revision)).unwrap().remove(0);
     assert_eq!(restore.message.change.unwrap().restored_from.unwrap().revision, revision.0);

@@ -1,5 +1,7 @@
 //! The rules that apply only to evacuations.
 
+use std::assert_matches;
+
 use berth_core::migration::{
     AbortRule, MIGRATIONS_MAX, MemberOutcome, MigrationSpec, Mode, NextStep, OPEN_MIGRATIONS_MAX, Phase,
     Ramp, Target,
@@ -38,8 +40,8 @@ fn evacuation_ignores_the_limits_on_migrations_from_level_7() {
         for _ in 0..max {
             create(6, &filler).unwrap();
         }
-        assert!(matches!(create(6, &evacuation(0, 2)), Err(Rejection::TooManyMigrations { .. })));
-        assert!(matches!(create(7, &open), Err(Rejection::TooManyMigrations { .. })));
+        assert_matches!(create(6, &evacuation(0, 2)), Err(Rejection::TooManyMigrations { .. }));
+        assert_matches!(create(7, &open), Err(Rejection::TooManyMigrations { .. }));
         create(7, &evacuation(0, 2)).unwrap();
     }
 }

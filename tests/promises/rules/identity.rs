@@ -1,5 +1,7 @@
 //! Edge cases of assignments: label sets, registration IDs, case variants of device IDs and closed hubs.
 
+use std::assert_matches;
+
 use berth_core::model::Model;
 use berth_core::{
     Assign, CASE_VARIANTS_MAX, Command, EvidenceSource, HubPatch, LabelSetNo, Labels, ObjectPatch,
@@ -103,7 +105,7 @@ fn case_variants_cannot_share_implied_registration() {
     let implied = |id: &str| Assign { scope: Some(SCOPES[0].parse().unwrap()), ..device(id) };
     let result = batch(&mut model, vec![implied("pump"), implied("Pump")]);
     let Err(Rejection::Batch { items }) = result else { panic!("{result:?}") };
-    assert!(matches!(&items[0].rejection, Rejection::RegistrationTaken { holder, .. } if holder == "pump"));
+    assert_matches!(&items[0].rejection, Rejection::RegistrationTaken { holder, .. } if holder == "pump");
     batch(&mut model, vec![implied("pump"), registered("Pump", "other")]).unwrap();
 }
 
@@ -145,7 +147,7 @@ fn case_variants_are_limited_across_commands() {
     );
     batch(&mut model, variants(10, max)).expect("existing variants are not counted twice");
     let one = Command::Assign(device(&case_variant(max)));
-    assert!(matches!(model.propose(&anonymous(one), START_TIME), Err(Rejection::TooManyTwins { .. })));
+    assert_matches!(model.propose(&anonymous(one), START_TIME), Err(Rejection::TooManyTwins { .. }));
 }
 
 #[test]

@@ -1,5 +1,7 @@
 //! Storing registration IDs that were read from DPS.
 
+use std::assert_matches;
+
 use berth_core::migration::Mode;
 use berth_core::model::Model;
 use berth_core::{
@@ -77,7 +79,7 @@ fn import_drops_a_taken_guess_from_level_2() {
         evidence: EvidenceSource::Import,
     }));
     model.feature_level = 1;
-    assert!(matches!(model.propose(&import, after_history()), Err(Rejection::RegistrationTaken { .. })));
+    assert_matches!(model.propose(&import, after_history()), Err(Rejection::RegistrationTaken { .. }));
     model.feature_level = 2;
     model.propose(&import, after_history()).unwrap();
     assert_eq!(["a", "b"].map(|device| id_of(&model, device)), ["b", ""]);

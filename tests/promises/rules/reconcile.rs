@@ -1,5 +1,7 @@
 //! Tests the rules for adopting Azure's state, and that stale responses never undo an assignment.
 
+use std::assert_matches;
+
 use berth_core::migration::{Member, MoveKind};
 use berth_core::model::Model;
 use berth_core::reconcile::{
@@ -572,10 +574,7 @@ fn hub_identity_decides_when_dps_agrees() {
     assert_eq!(verdict(Status::Assigned, &same, None), Verdict::QueryIdentity(own));
     assert_eq!(verdict(Status::Assigned, &same, Some(ObservedIdentity::Enabled)), Verdict::Confirmed);
     let missing = verdict(Status::Disabled, &same, Some(ObservedIdentity::Missing));
-    assert!(
-        matches!(&missing, Verdict::Negative { kind: NoHubReason::Missing, drift: Some(drift), .. } if drift.class == DriftClass::Missing),
-        "{missing:?}"
-    );
+    assert_matches!(&missing, Verdict::Negative { kind: NoHubReason::Missing, drift: Some(drift), .. } if drift.class == DriftClass::Missing);
     for (status, identity, expected) in [
         (Status::Assigned, ObservedIdentity::Disabled, Some(Status::Disabled)),
         // A report retires no device.
@@ -600,10 +599,7 @@ fn hub_identity_decides_when_dps_agrees() {
     // A disabled enrollment blocks registration, but the device can still connect to its hub.
     let disabled =
         verdict(Status::Assigned, &ObservedRegistration::Disabled, Some(ObservedIdentity::Enabled));
-    assert!(
-        matches!(&disabled, Verdict::Drift(drift) if drift.class == DriftClass::Disabled),
-        "{disabled:?}"
-    );
+    assert_matches!(&disabled, Verdict::Drift(drift) if drift.class == DriftClass::Disabled);
 }
 
 proptest! {

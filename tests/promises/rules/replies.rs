@@ -1,5 +1,7 @@
 //! Request deduplication: a retry returns the first outcome, and an expired request is never executed.
 
+use std::assert_matches;
+
 use berth_core::model::Model;
 use berth_core::{
     Assign, Command, Decision, EvidenceSource, Origin, Outcome, Precondition, Proposal, REPLIES_MAX,
@@ -59,7 +61,7 @@ fn reused_id_with_other_payload_is_rejected() {
     let mut model = new_model(8);
     model.propose(&request(1, assign("d1", HUBS[0])), at(1)).unwrap();
     let other = model.propose(&request(1, assign("d1", HUBS[1])), at(2));
-    assert!(matches!(other, Err(Rejection::RequestIdReused { .. })), "{other:?}");
+    assert_matches!(other, Err(Rejection::RequestIdReused { .. }));
 }
 
 #[test]
@@ -72,22 +74,22 @@ fn retry_after_eviction_is_rejected() {
     model.propose(&request(2, assign("d1", HUBS[1])), at(2)).unwrap();
     model.propose(&request(3, assign("d2", HUBS[1])), at(3)).unwrap();
     let retry = model.propose(&first, at(4));
-    assert!(matches!(retry, Err(Rejection::RequestIdExpired { .. })), "{retry:?}");
+    assert_matches!(retry, Err(Rejection::RequestIdExpired { .. }));
     assert!(model.device(&"d1".parse().unwrap()).is_some(), "the retry was run");
     // An unused ID of the same age is also rejected, because it could have been evicted.
     let unseen = Proposal { request_id: Some(request_id(at(1), 9)), ..anonymous(remove("d2")) };
-    assert!(matches!(model.propose(&unseen, at(5)), Err(Rejection::RequestIdExpired { .. })));
+    assert_matches!(model.propose(&unseen, at(5)), Err(Rejection::RequestIdExpired { .. }));
     // Newer replies are still stored.
-    assert!(matches!(model.propose(&request(3, assign("d2", HUBS[1])), at(6)), Ok(Outcome::Assigned { .. })));
+    assert_matches!(model.propose(&request(3, assign("d2", HUBS[1])), at(6)), Ok(Outcome::Assigned { .. }));
 }
 
 #[test]
 fn rejection_is_not_stored() {
     let mut model = new_model(8);
     let early = request(1, remove("d1"));
-    assert!(matches!(model.propose(&early, at(1)), Err(Rejection::DeviceUnknown { .. })));
+    assert_matches!(model.propose(&early, at(1)), Err(Rejection::DeviceUnknown { .. }));
     model.propose(&anonymous(assign("d1", HUBS[0])), at(2)).unwrap();
-    assert!(matches!(model.propose(&early, at(3)), Ok(Outcome::Removed { .. })));
+    assert_matches!(model.propose(&early, at(3)), Ok(Outcome::Removed { .. }));
 }
 
 #[test]
@@ -95,7 +97,7 @@ fn id_from_far_future_is_rejected() {
     // Evicting such an ID would make all current IDs look expired.
     let mut model = new_model(8);
     let ahead = request(REQUEST_ID_AHEAD_MS_MAX + 2, assign("d1", HUBS[0]));
-    assert!(matches!(model.propose(&ahead, at(1)), Err(Rejection::RequestIdAhead { .. })));
+    assert_matches!(model.propose(&ahead, at(1)), Err(Rejection::RequestIdAhead { .. }));
     assert!(model.propose(&ahead, at(2)).is_ok(), "an ID exactly at the limit is accepted");
 }
 
@@ -105,10 +107,10 @@ fn eviction_expires_ids_up_to_evicted_time() {
     model.propose(&request(50, assign("d1", HUBS[0])), at(1)).unwrap();
     model.propose(&request(60, assign("d2", HUBS[0])), at(2)).unwrap();
     assert_eq!(model.replies_evicted_until(), Some(at(50)));
-    assert!(matches!(
+    assert_matches!(
         model.propose(&request(49, assign("d3", HUBS[0])), at(3)),
         Err(Rejection::RequestIdExpired { .. })
-    ));
+    );
     assert!(model.propose(&request(51, assign("d3", HUBS[0])), at(4)).is_ok());
 }
 

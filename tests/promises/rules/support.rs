@@ -539,7 +539,7 @@ fn check_rejection(before: &Model, proposal: &Proposal, rejection: &Rejection, n
                 _ => panic!("not a batch"),
             };
             assert!(
-                !items.is_empty() && items.windows(2).all(|w| w[0].index < w[1].index),
+                !items.is_empty() && items.array_windows().all(|[item, next]| item.index < next.index),
                 "items are ordered and unique"
             );
             for item in items {

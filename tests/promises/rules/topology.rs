@@ -1,5 +1,7 @@
 //! Topology edits: atomicity, diffs, partial patches and protection of objects in use.
 
+use std::assert_matches;
+
 use berth_core::model::Model;
 use berth_core::{
     Assign, Command, DiffAction, EvidenceSource, HubPatch, Labels, ObjectKind, ObjectPatch,
@@ -77,7 +79,7 @@ fn patch_without_state_keeps_cordon() {
     edit(&mut model, patches([hub(HUBS[0], |h| h.state = Some(PlaceState::Cordoned))])).unwrap();
     edit(&mut model, small_world()).unwrap();
     assert_eq!(model.topology.hub_named(&HUBS[0].parse().unwrap()).unwrap().state, PlaceState::Cordoned);
-    assert!(matches!(assign(&mut model, "d1", HUBS[0]), Err(Rejection::Closed { .. })));
+    assert_matches!(assign(&mut model, "d1", HUBS[0]), Err(Rejection::Closed { .. }));
 }
 
 #[test]
@@ -114,7 +116,7 @@ fn hub_with_devices_cannot_be_deleted() {
     let Err(Rejection::InUse { devices: 2, hubs: 0, scopes: 0, .. }) = result else { panic!("{result:?}") };
     // A prune that includes the hub is rejected entirely.
     let pruned = edit(&mut model, TopologyEdit { prune: true, ..TopologyEdit::default() });
-    assert!(matches!(pruned, Err(Rejection::InUse { .. })), "{pruned:?}");
+    assert_matches!(pruned, Err(Rejection::InUse { .. }));
     assert_eq!(model, before);
 }
 
@@ -174,7 +176,7 @@ fn edit_is_atomic() {
             stamp: Some("nowhere".parse().unwrap()),
         }),
     ]);
-    assert!(matches!(edit(&mut model, bad), Err(Rejection::Unknown { kind: ObjectKind::Stamp, .. })));
+    assert_matches!(edit(&mut model, bad), Err(Rejection::Unknown { kind: ObjectKind::Stamp, .. }));
     assert_eq!(model, before);
 }
 
@@ -185,7 +187,7 @@ fn wrong_etag_is_rejected() {
         patches: vec![(ObjectPrecondition::At(berth_core::Revision(7)), hub(HUBS[0], |h| h.units = Some(2)))],
         ..TopologyEdit::default()
     };
-    assert!(matches!(edit(&mut model, stale), Err(Rejection::EtagMismatch { .. })));
+    assert_matches!(edit(&mut model, stale), Err(Rejection::EtagMismatch { .. }));
 }
 
 #[test]
@@ -224,10 +226,10 @@ fn edit_naming_object_twice_is_rejected() {
     let mut model = new_model();
     let before = model.clone();
     let twice = patches([hub(HUBS[0], |h| h.units = Some(1)), hub(HUBS[0], |h| h.units = Some(2))]);
-    assert!(matches!(edit(&mut model, twice), Err(Rejection::Invalid { .. })));
+    assert_matches!(edit(&mut model, twice), Err(Rejection::Invalid { .. }));
     let mut both = patches([hub(HUBS[3], |h| h.units = Some(1))]);
     both.deletes.push((ObjectPrecondition::Any, ObjectRef::Hub(HUBS[3].parse().unwrap())));
-    assert!(matches!(edit(&mut model, both), Err(Rejection::Invalid { .. })));
+    assert_matches!(edit(&mut model, both), Err(Rejection::Invalid { .. }));
     assert_eq!(model, before);
 }
 

@@ -146,7 +146,7 @@ impl Cluster {
                 results.push(self.digest(index, false).await);
             }
             let indexes: Vec<_> = results.iter().flatten().map(|response| response.applied_index).collect();
-            if indexes.len() == results.len() && indexes.windows(2).all(|pair| pair[0] == pair[1]) {
+            if indexes.len() == results.len() && indexes.array_windows().all(|[one, next]| one == next) {
                 break results.into_iter().flatten().collect::<Vec<_>>();
             }
             if Instant::now() > deadline {

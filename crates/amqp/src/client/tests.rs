@@ -1,3 +1,5 @@
+use std::assert_matches;
+
 use futures_util::StreamExt as _;
 use futures_util::future::join_all;
 use futures_util::stream::{self, BoxStream};
@@ -74,10 +76,7 @@ fn message(device: &str) -> Message {
 #[tokio::test]
 async fn wrong_token_is_unauthorized() {
     let result = FakeHub::default().connect(8, "wrong").await;
-    assert!(
-        matches!(&result, Err(ClientError::Unauthorized(text)) if text.contains("wrong key")),
-        "{result:?}"
-    );
+    assert_matches!(&result, Err(ClientError::Unauthorized(text)) if text.contains("wrong key"));
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -99,12 +98,12 @@ async fn failures_distinguish_rejected_unknown_and_not_sent() {
     let send = |device| client.send(message(device), TIMEOUT);
     assert_eq!(send("reject").await, Err(SendError::Rejected(not_found())));
     for _ in 0..20 {
-        assert!(matches!(send("detach").await, Err(SendError::Unknown(_))));
+        assert_matches!(send("detach").await, Err(SendError::Unknown(_)));
         assert_eq!(send("accept").await, Ok(()));
     }
-    assert!(matches!(send("disconnect").await, Err(SendError::Unknown(text)) if text.contains("ended")));
+    assert_matches!(send("disconnect").await, Err(SendError::Unknown(text)) if text.contains("ended"));
     client.closed().await;
-    assert!(matches!(send("accept").await, Err(SendError::NotSent(_))));
+    assert_matches!(send("accept").await, Err(SendError::NotSent(_)));
 }
 
 #[tokio::test]
@@ -115,8 +114,8 @@ async fn message_that_times_out_without_credit_is_never_sent() {
     client.send(message("first"), TIMEOUT).await.unwrap();
     let held = client.send(message("hold"), short);
     hub.wait_for_log(2).await;
-    assert!(matches!(held.await, Err(SendError::Unknown(_))));
-    assert!(matches!(client.send(message("late"), short).await, Err(SendError::NotSent(_))));
+    assert_matches!(held.await, Err(SendError::Unknown(_)));
+    assert_matches!(client.send(message("late"), short).await, Err(SendError::NotSent(_)));
     hub.resume.cancel();
     client.send(message("last"), TIMEOUT).await.unwrap();
     assert_eq!(hub.wait_for_log(3).await, ["first", "hold", "last"]);

@@ -1,3 +1,5 @@
+use std::assert_matches;
+
 use proptest::collection::vec;
 use proptest::prelude::*;
 
@@ -11,7 +13,7 @@ async fn violation_ends_only_its_own_connection() {
     for (expected, input) in violations("valid") {
         let mut peer = Peer::new(&server);
         let responses = peer.exchange(&input).await;
-        assert!(matches!(responses.0.last(), Some((Performative::Close(_), _))), "{expected}");
+        assert_matches!(responses.0.last(), Some((Performative::Close(_), _)), "{expected}");
         let error = peer.finish().await.unwrap_err().to_string();
         assert!(error.contains(expected), "{expected}: {error}");
         assert_eq!(server.buffered_bytes(), 0);
@@ -41,7 +43,7 @@ async fn peer_that_never_reads_is_blocked_and_then_closed() {
     let server = Server::new(Limits { write_timeout: Duration::from_millis(100), ..Limits::default() });
     let task = tokio::spawn(server.serve(Box::new(remote), Arc::new(TestHandler::default())));
     assert!(stream.write_all(&[login("valid"), flow(1, 10).repeat(5000)].concat()).await.is_err());
-    assert!(matches!(task.await.unwrap(), Err(ConnectionError::WriteTimeout)));
+    assert_matches!(task.await.unwrap(), Err(ConnectionError::WriteTimeout));
 }
 
 #[tokio::test]

@@ -1,3 +1,5 @@
+use std::assert_matches;
+
 use fe2o3_amqp::types::definitions::ReceiverSettleMode;
 use fe2o3_amqp::types::messaging::MessageId;
 use fe2o3_amqp::types::primitives::SimpleValue;
@@ -76,8 +78,8 @@ async fn only_connections_without_a_token_time_out() {
     assert_eq!(responses.message().property("status-code").unwrap(), "401");
     assert_eq!(responses.error().unwrap().condition, Condition::Unauthorized);
     assert!(wrong.handler.sends.lock().is_empty());
-    assert!(matches!(silent.task.await.unwrap(), Err(ConnectionError::TokenTimeout)));
-    assert!(matches!(wrong.task.await.unwrap(), Err(ConnectionError::Unauthorized(_))));
+    assert_matches!(silent.task.await.unwrap(), Err(ConnectionError::TokenTimeout));
+    assert_matches!(wrong.task.await.unwrap(), Err(ConnectionError::Unauthorized(_)));
     idle.exchange(&send(1, "a", b"")).await;
     assert_eq!(idle.handler.accept(0).to.device, "a");
 }

@@ -1,3 +1,5 @@
+use std::assert_matches;
+
 use http::{HeaderMap, StatusCode};
 use proptest::prelude::*;
 
@@ -58,7 +60,7 @@ fn missing_and_offline_devices_are_distinguished() {
         (&[("iothub-errorcode", "DeviceNotOnline")], b"not json"),
     ] {
         let error = parse_error(ResourceKind::Device, 404, headers, body);
-        assert!(matches!(error, AzureError::NotOnline { .. }), "{error:?}");
+        assert_matches!(error, AzureError::NotOnline { .. });
         assert_eq!(error.code(), Some(404_103));
         assert!(!error.outcome_unknown());
     }
@@ -83,24 +85,24 @@ fn all_error_formats_are_parsed() {
     let error = parse_error(ResourceKind::Enrollment, 404, &[], body!("dps/error_404204.json"));
     assert!(error.is_missing(Missing::EnrollmentGroup));
     let error = parse_error(ResourceKind::Enrollment, 409, &[], body!("dps/error_409201.json"));
-    assert!(matches!(error, AzureError::Conflict { conflicting: Conflicting::Enrollment, .. }));
+    assert_matches!(error, AzureError::Conflict { conflicting: Conflicting::Enrollment, .. });
     assert!(!error.is_retryable());
     let error = parse_error(ResourceKind::EnrollmentGroup, 409, &[], body!("device/error_409203.json"));
-    assert!(matches!(error, AzureError::Conflict { conflicting: Conflicting::Registration, .. }));
+    assert_matches!(error, AzureError::Conflict { conflicting: Conflicting::Registration, .. });
     assert!(error.is_retryable());
     let error = parse_error(ResourceKind::Enrollment, 401, &[], body!("dps/error_401002.json"));
-    assert!(matches!(error, AzureError::Unauthorized { .. }));
+    assert_matches!(error, AzureError::Unauthorized { .. });
     let error =
         parse_error(ResourceKind::Enrollment, 429, &[("retry-after", "7")], body!("dps/error_429001.json"));
     assert!(matches!(error, AzureError::Throttled { .. }) && error.is_retryable());
     assert_eq!(error.retry_after(), Some(Duration::from_secs(7)));
 
     let error = parse_error(ResourceKind::Device, 409, &[], body!("hub/error_409301_bare.json"));
-    assert!(matches!(error, AzureError::Conflict { conflicting: Conflicting::Module, .. }));
+    assert_matches!(error, AzureError::Conflict { conflicting: Conflicting::Module, .. });
     let error = parse_error(ResourceKind::Device, 409, &[], body!("hub/error_409001.json"));
-    assert!(matches!(error, AzureError::Conflict { conflicting: Conflicting::Device, .. }));
+    assert_matches!(error, AzureError::Conflict { conflicting: Conflicting::Device, .. });
     let error = parse_error(ResourceKind::Device, 412, &[], body!("hub/error_412.json"));
-    assert!(matches!(error, AzureError::PreconditionFailed { .. }));
+    assert_matches!(error, AzureError::PreconditionFailed { .. });
     assert_eq!(error.code(), Some(412_001));
     let error = parse_error(ResourceKind::Device, 401, &[], body!("hub/error_401.json"));
     assert_eq!(error.code(), Some(401_002));
@@ -111,7 +113,7 @@ fn all_error_formats_are_parsed() {
     assert!(error.is_missing(Missing::Profile));
     assert_eq!(error.details().unwrap().name.as_deref(), Some("ResourceNotFound"));
     let error = parse_error(ResourceKind::Profile, 403, &[], body!("arm/error_403.json"));
-    assert!(matches!(error, AzureError::Forbidden { .. }));
+    assert_matches!(error, AzureError::Forbidden { .. });
 }
 
 #[test]
@@ -142,7 +144,7 @@ fn retry_delay_is_read_from_seconds_date_or_message() {
 fn header_name_overrides_body_code() {
     let body = br#"{"errorCode":404001,"message":"m"}"#;
     let error = parse_error(ResourceKind::Device, 404, &[("iothub-errorcode", "DeviceNotOnline")], body);
-    assert!(matches!(error, AzureError::NotOnline { .. }));
+    assert_matches!(error, AzureError::NotOnline { .. });
 }
 
 #[test]
@@ -206,14 +208,14 @@ fn proxy_404_is_not_treated_as_not_found() {
     for resource_kind in resource_kinds {
         for page in pages {
             let error = parse_error(resource_kind, 404, &[("server", "nginx")], page);
-            assert!(matches!(error, AzureError::Nonsense { status: 404, .. }), "{page:?}: {error:?}");
+            assert_matches!(error, AzureError::Nonsense { status: 404, .. }, "{page:?}: {error:?}");
             assert!(error.outcome_unknown() && !error.is_retryable());
         }
         let error = parse_error(resource_kind, 409, &[], b"<html>");
-        assert!(matches!(error, AzureError::Conflict { conflicting: Conflicting::Other, .. }), "{error:?}");
+        assert_matches!(error, AzureError::Conflict { conflicting: Conflicting::Other, .. });
     }
     let error = parse_error(ResourceKind::Device, 404, &[("iothub-errorcode", "ServerError")], b"");
-    assert!(matches!(error, AzureError::Nonsense { .. }), "{error:?}");
+    assert_matches!(error, AzureError::Nonsense { .. });
 }
 
 #[test]

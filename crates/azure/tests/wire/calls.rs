@@ -1,5 +1,7 @@
 //! The method, path, headers and body of each operation, and the parsing of its response.
 
+use std::assert_matches;
+
 use berth_azure::id::{ArmName, DeviceId, EnrollmentGroupId, Etag, RegistrationId};
 use berth_azure::{ARM_SCOPE, AzureError, Conflicting, Credential, IfMatch, Missing, Query, Secret};
 use berth_azure::{dps, hub, traffic_manager};
@@ -122,7 +124,7 @@ async fn enrollment_requests_match_rest_api() {
     assert_eq!(attestation.kind, dps::AttestationKind::SymmetricKey);
 
     let error = dps.delete_enrollment(&registration("dev-1"), &IfMatch::Absent).await.unwrap_err();
-    assert!(matches!(error, AzureError::Invalid { .. }));
+    assert_matches!(error, AzureError::Invalid { .. });
     assert!(bed.server.take_requests().is_empty());
 }
 
@@ -292,7 +294,7 @@ async fn hub_requests_match_rest_api() {
         hub::TwinChange { tags: None, desired: Some(value!(null)) },
     ] {
         let error = hub.patch_twin(&device("dev-1"), &bad, &IfMatch::Any).await.unwrap_err();
-        assert!(matches!(error, AzureError::Invalid { .. }));
+        assert_matches!(error, AzureError::Invalid { .. });
     }
 }
 
@@ -335,7 +337,7 @@ async fn direct_method_returns_device_response_or_hub_error() {
         [with_timeouts(4, 0), with_timeouts(301, 0), with_timeouts(300, 301), hub::MethodCall::new(""), large]
     {
         let error = hub.invoke(&device("dev-1"), &bad).await.unwrap_err();
-        assert!(matches!(error, AzureError::Invalid { .. }), "{error}");
+        assert_matches!(error, AzureError::Invalid { .. });
     }
     assert!(bed.server.requests().is_empty());
 
@@ -434,7 +436,7 @@ async fn traffic_manager_uses_arm_with_bearer_token() {
         traffic_manager::EndpointChange { priority: Some(1_001), ..Default::default() },
     ] {
         let error = service.patch_endpoint(&kind, &name("stamp-a"), &bad).await.unwrap_err();
-        assert!(matches!(error, AzureError::Invalid { .. }));
+        assert_matches!(error, AzureError::Invalid { .. });
     }
 }
 
@@ -451,12 +453,12 @@ async fn client_errors_are_classified_and_not_retried() {
         dps::IndividualEnrollment::new(registration("dev-1"), dps::Attestation::symmetric_made_by_dps());
     let dps = bed.dps();
     let error = dps.put_enrollment(&new, &IfMatch::Absent).await.unwrap_err();
-    assert!(matches!(error, AzureError::Conflict { conflicting: Conflicting::Enrollment, .. }));
+    assert_matches!(error, AzureError::Conflict { conflicting: Conflicting::Enrollment, .. });
     let error = dps.put_enrollment(&new, &etag("ImEi")).await.unwrap_err();
-    assert!(matches!(error, AzureError::PreconditionFailed { .. }));
+    assert_matches!(error, AzureError::PreconditionFailed { .. });
     let error = dps.enrollment(&registration("dev-1")).await.unwrap_err();
     assert!(error.is_missing(Missing::Enrollment));
     let error = dps.enrollment(&registration("dev-1")).await.unwrap_err();
-    assert!(matches!(error, AzureError::Forbidden { .. }));
+    assert_matches!(error, AzureError::Forbidden { .. });
     assert_eq!(bed.server.requests().len(), 4, "none is retried");
 }

@@ -1,5 +1,6 @@
 //! Credential caching, renewal, key rotation and protection of secrets.
 
+use std::assert_matches;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
@@ -92,7 +93,7 @@ async fn rotated_key_is_used_by_next_call_without_retries() {
     ]);
     hub.service_statistics().await.unwrap();
     bed.file(HUB, &format!("HostName={HUB};SharedAccessKeyName=service;SharedAccessKey={OTHER_KEY}"));
-    assert!(matches!(hub.service_statistics().await, Err(AzureError::Unauthorized { .. })));
+    assert_matches!(hub.service_statistics().await, Err(AzureError::Unauthorized { .. }));
     hub.service_statistics().await.unwrap();
     let sent = authorizations(&bed);
     assert_eq!(sent[0], sent[1]);
@@ -108,7 +109,7 @@ async fn unauthorized_is_retried_only_with_cached_signature() {
     assert!(matches!(error, AzureError::Unauthorized { .. }) && error.code() == Some(401_002));
     assert_eq!(bed.server.take_requests().len(), 1, "a fresh signature is not retried");
     let error = hub.service_statistics().await.unwrap_err();
-    assert!(matches!(error, AzureError::Unauthorized { .. }));
+    assert_matches!(error, AzureError::Unauthorized { .. });
     assert_eq!(bed.server.take_requests().len(), 2, "a cached signature is renewed once");
 }
 
@@ -118,7 +119,7 @@ async fn bearer_token_is_not_sent_over_plain_http() {
     let credential = Credential::bearer(NumberedTokens::new(), DPS_SCOPE);
     let dps = dps::Service::new(bed.client.clone(), host(DPS), credential);
     let error = dps.registration(&RegistrationId::new("dev-1").unwrap()).await.unwrap_err();
-    assert!(matches!(error, AzureError::Credential { .. }), "{error:?}");
+    assert_matches!(error, AzureError::Credential { .. });
     assert!(error.to_string().contains("plain http") && !error.to_string().contains("token-1"), "{error}");
     assert!(bed.server.requests().is_empty());
     assert_eq!(bed.server.connections().opened, 0);
@@ -167,7 +168,7 @@ async fn unreadable_credential_fails_before_sending() {
     let hub = bed.hub();
     let path = bed.file(HUB, "HostName=another.azure-devices.net;SharedAccessKeyName=p;SharedAccessKey=");
     let error = hub.service_statistics().await.unwrap_err();
-    assert!(matches!(error, AzureError::Credential { .. }));
+    assert_matches!(error, AzureError::Credential { .. });
     std::fs::remove_file(path).unwrap();
     let error = hub.service_statistics().await.unwrap_err();
     assert!(error.to_string().contains("cannot be opened"), "{error}");
@@ -240,7 +241,7 @@ async fn slow_token_fetch_outlives_callers_and_is_reused() {
             }
         }
         let error = call.await.unwrap().unwrap_err();
-        assert!(matches!(error, AzureError::Deadline { attempts: 0, .. }), "{error:?}");
+        assert_matches!(error, AzureError::Deadline { attempts: 0, .. });
     }
     assert_eq!(source.fetches.load(Ordering::Relaxed), 1, "one fetch outlives the calls that wait for it");
     source.release.add_permits(1);

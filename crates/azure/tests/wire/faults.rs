@@ -1,5 +1,6 @@
 //! Slow, truncated, oversized and malformed responses.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use berth_azure::id::RegistrationId;
@@ -50,7 +51,7 @@ async fn invalid_response_is_reported_and_not_retried() {
     ] {
         bed.server.enqueue([action.clone()]);
         let error = bed.dps().registration(&id()).await.unwrap_err();
-        assert!(matches!(error, AzureError::Nonsense { .. }), "{action:?}: {error:?}");
+        assert_matches!(error, AzureError::Nonsense { .. }, "{action:?}: {error:?}");
         assert!(error.to_string().contains(expected), "{action:?}: {error}");
         assert!(!error.is_retryable());
         assert_eq!(bed.server.take_requests().len(), 1, "{action:?}");
@@ -70,7 +71,7 @@ async fn proxy_error_page_is_sanitized_and_retried() {
     };
     bed.server.enqueue(vec![page; 4]);
     let error = bed.dps().registration(&id()).await.unwrap_err();
-    assert!(matches!(error, AzureError::Unavailable { .. }), "{error:?}");
+    assert_matches!(error, AzureError::Unavailable { .. });
     let message = error.to_string();
     assert!(message.contains("502 Bad Gateway") && !message.contains(['\r', '\n', '\x07']), "{message:?}");
     assert_eq!(bed.server.requests().len(), 4);
@@ -109,10 +110,7 @@ async fn oversized_body_is_rejected() {
     bed.server.enqueue([Action::BytesAndStall(announced), Action::Endless]);
     for _ in 0..2 {
         let error = bed.dps().registration(&id()).await.unwrap_err();
-        assert!(
-            matches!(error, AzureError::TooLong { bytes_max: berth_azure::OBJECT_BYTES_MAX, .. }),
-            "{error:?}"
-        );
+        assert_matches!(error, AzureError::TooLong { bytes_max: berth_azure::OBJECT_BYTES_MAX, .. });
     }
     assert_eq!(bed.server.requests().len(), 2, "neither call is retried");
 }
@@ -124,7 +122,7 @@ async fn oversized_headers_are_rejected() {
     head.extend(vec![b'x'; 2 * 1_024 * 1_024]);
     bed.server.enqueue([Action::Bytes(head)]);
     let error = bed.dps().attempts(1).registration(&id()).await.unwrap_err();
-    assert!(matches!(error, AzureError::Broken { .. }), "{error:?}");
+    assert_matches!(error, AzureError::Broken { .. });
 }
 
 #[tokio::test]
@@ -158,7 +156,7 @@ async fn short_deadline_cancels_request_in_flight() {
     bed.server.wait_for_requests(1).await;
     bed.clock.advance(Duration::from_secs(2));
     let error = call.await.unwrap().unwrap_err();
-    assert!(matches!(error, AzureError::Deadline { attempts: 1, in_flight: true, .. }), "{error:?}");
+    assert_matches!(error, AzureError::Deadline { attempts: 1, in_flight: true, .. });
     assert!(error.to_string().ends_with("timed out after 2s (1 request sent)"), "{error}");
     assert!(error.is_retryable() && error.outcome_unknown());
 }

@@ -1,5 +1,7 @@
 //! The client rejects responses that describe another resource or are incomplete.
 
+use std::assert_matches;
+
 use berth_azure::id::{DeviceId, EnrollmentGroupId, RegistrationId};
 use berth_azure::{AzureError, IfMatch, dps, hub};
 use serde_json::{Value, json as value};
@@ -35,7 +37,7 @@ fn assert_mismatch<T: std::fmt::Debug>(
 
 fn assert_invalid<T: std::fmt::Debug>(result: Result<T, AzureError>, problem: &str) {
     let error = result.unwrap_err();
-    assert!(matches!(&error, AzureError::Nonsense { status: 200, .. }), "{error:?}");
+    assert_matches!(&error, AzureError::Nonsense { status: 200, .. });
     assert!(error.to_string().contains(problem), "{error}");
 }
 

@@ -1,5 +1,6 @@
 //! Connection reuse and limits.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use berth_azure::id::RegistrationId;
@@ -106,7 +107,7 @@ async fn queued_call_times_out_without_sending() {
         bed.clock.advance(Duration::from_secs(1));
     }
     let error = second.await.unwrap().unwrap_err();
-    assert!(matches!(error, AzureError::Deadline { in_flight: false, .. }), "nothing was sent: {error:?}");
+    assert_matches!(error, AzureError::Deadline { in_flight: false, .. }, "nothing was sent: {error:?}");
     assert!(!error.outcome_unknown());
     assert_eq!(bed.server.connections().opened, 1);
     first.abort();
@@ -128,7 +129,7 @@ async fn relayed_body_times_out_with_slow_reader() {
     }
     bed.clock.advance(timeout);
     let error = body.frame().await.unwrap().unwrap_err();
-    assert!(matches!(error, RelayedBodyError::Timeout), "{error}");
+    assert_matches!(error, RelayedBodyError::Timeout);
 }
 
 #[tokio::test]

@@ -1,5 +1,7 @@
 //! Pagination: continuation tokens, limits and malformed pages.
 
+use std::assert_matches;
+
 use berth_azure::{AzureError, Continuation, Query, dps};
 use futures_util::{StreamExt as _, TryStreamExt as _};
 
@@ -63,7 +65,7 @@ async fn exceeding_page_limit_is_resumable_error() {
         last = stream.next().await.unwrap().unwrap().next;
     }
     let error = stream.next().await.unwrap().unwrap_err();
-    assert!(matches!(error, AzureError::TooManyPages { pages_max: 3, .. }), "{error}");
+    assert_matches!(error, AzureError::TooManyPages { pages_max: 3, .. });
     assert!(stream.next().await.is_none());
     assert_eq!(bed.server.take_requests().len(), 3);
 

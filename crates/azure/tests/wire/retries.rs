@@ -1,5 +1,6 @@
 //! Retry policy, backoff, deadlines and budgets.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use berth_azure::id::{DeviceId, Etag, RegistrationId};
@@ -104,7 +105,7 @@ async fn excessive_retry_after_fails_immediately() {
     let error = bed.dps().within(Duration::from_secs(600)).registration(&id()).await.unwrap_err();
     assert_eq!(error.retry_after(), Some(RETRY_AFTER_MAX + Duration::from_secs(1)));
     let error = bed.dps().registration(&id()).await.unwrap_err();
-    assert!(matches!(error, AzureError::Throttled { .. }), "{error}");
+    assert_matches!(error, AzureError::Throttled { .. });
     assert_eq!(error.retry_after(), Some(Duration::from_secs(60)));
     assert!(bed.clock.pauses().is_empty());
 }
@@ -218,7 +219,7 @@ async fn deadline_ends_wait_for_budget() {
         tokio::task::yield_now().await;
     }
     let error = call.await.unwrap().unwrap_err();
-    assert!(matches!(error, AzureError::Deadline { in_flight: false, attempts: 0, .. }), "{error:?}");
+    assert_matches!(error, AzureError::Deadline { in_flight: false, attempts: 0, .. });
     assert!(bed.server.requests().is_empty());
 }
 
@@ -257,7 +258,7 @@ async fn unknown_outcome_carries_over_to_final_error() {
 
         bed.server.enqueue([first.clone(), throttled(), stale_etag()]);
         let error = bed.dps().put_enrollment(&new_enrollment(), &etag).await.unwrap_err();
-        assert!(matches!(error, AzureError::PreconditionFailed { .. }), "{error:?}");
+        assert_matches!(error, AzureError::PreconditionFailed { .. });
         assert!(error.outcome_unknown(), "a throttled attempt must not clear the unknown outcome");
 
         let budget = RecordingBudget::new(1);
@@ -352,9 +353,9 @@ async fn no_request_is_sent_after_deadline() {
     let budget = std::sync::Arc::new(SlowBudget { clock: bed.clock.clone(), outcomes: Default::default() });
     let dps = bed.dps().budget(budget.clone()).within(Duration::from_secs(5));
     let error = dps.registration(&id()).await.unwrap_err();
-    assert!(matches!(error, AzureError::Deadline { in_flight: false, attempts: 0, .. }), "{error:?}");
+    assert_matches!(error, AzureError::Deadline { in_flight: false, attempts: 0, .. });
     assert_eq!(*budget.outcomes.lock(), [RequestOutcome::NotSent], "the unused permit is reported");
     let error = bed.dps().within(Duration::ZERO).registration(&id()).await.unwrap_err();
-    assert!(matches!(error, AzureError::Deadline { in_flight: false, attempts: 0, .. }), "{error:?}");
+    assert_matches!(error, AzureError::Deadline { in_flight: false, attempts: 0, .. });
     assert_eq!((bed.server.requests().len(), bed.server.connections().opened), (0, 0));
 }

@@ -1,5 +1,6 @@
 //! Tests the retries at hubs that fail or throttle.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use berth_client::{Call, DeviceError, HubFailureKind, ResolverOptions};
@@ -59,7 +60,7 @@ async fn retry_after_throttling_starts_only_in_the_first_half() {
         MockHubs::with_errors([HubFailureKind::Throttled { retry_after: Some(Duration::from_secs(6)) }]);
     let result =
         resolver.with_device("d-1", within(Duration::from_secs(10)), async |at| hubs.call(&at)).await;
-    assert!(matches!(result, Err(DeviceError::Failed { again_after: None, .. })), "{result:?}");
+    assert_matches!(result, Err(DeviceError::Failed { again_after: None, .. }));
 }
 
 #[apply(simulated!)]

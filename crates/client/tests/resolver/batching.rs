@@ -1,5 +1,6 @@
 //! Tests batching and hedging.
 
+use std::assert_matches;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -184,7 +185,7 @@ async fn lookup_ends_at_its_deadline_beside_patient_callers() {
         lookup
     };
     let ends = async |lookup| {
-        assert!(matches!(tokio::time::timeout(Duration::from_millis(400), lookup).await, Ok(Err(_))))
+        assert_matches!(tokio::time::timeout(Duration::from_millis(400), lookup).await, Ok(Err(_)))
     };
 
     let (first, _second, _queued, batched) =
@@ -211,5 +212,5 @@ async fn lookup_ends_at_its_deadline_while_another_runtime_is_blocked() {
     let short = resolver.with_deadline(Duration::from_millis(300));
     let result = tokio::time::timeout(Duration::from_millis(400), short.resolve("d-1")).await;
     other.shutdown_background();
-    assert!(matches!(result, Ok(Err(_))), "{result:?}");
+    assert_matches!(result, Ok(Err(_)));
 }

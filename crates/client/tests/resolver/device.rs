@@ -1,5 +1,6 @@
 //! Tests `with_device` against hubs that fail, throttle or do not have the device yet.
 
+use std::assert_matches;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -160,9 +161,9 @@ async fn operation_times_out_at_deadline() {
     let call = Call { deadline: Duration::from_secs(1), repeatable: true, ..Call::default() };
     let timed_out =
         resolver.with_device("d-1", call, |_| std::future::pending::<Result<(), MockHubError>>()).await;
-    assert!(matches!(&timed_out, Err(DeviceError::TimedOut { at }) if at.hub == "hub-1"), "{timed_out:?}");
+    assert_matches!(&timed_out, Err(DeviceError::TimedOut { at }) if at.hub == "hub-1");
     let unknown = resolver.with_device("d-2", call, async |_| Ok::<_, MockHubError>(())).await;
-    assert!(matches!(unknown, Err(DeviceError::Unresolved(_))), "{unknown:?}");
+    assert_matches!(unknown, Err(DeviceError::Unresolved(_)));
 }
 
 #[apply(simulated!)]
@@ -203,8 +204,9 @@ async fn not_found_invalidates_cached_hub() {
     let hubs = MockHubs::with_errors([HubFailureKind::NotFound; 9]);
     let call = Call { deadline: Duration::from_millis(800), repeatable: true, ..SHORT_CALL };
     let failed = resolver.with_device("d-1", call, async |at| hubs.call(&at)).await.unwrap_err();
-    assert!(
-        matches!(failed, DeviceError::Failed { again_after: Some(_), .. }),
+    assert_matches!(
+        failed,
+        DeviceError::Failed { again_after: Some(_), .. },
         "the failure is unverified: {failed:?}"
     );
     assert_eq!(hubs.called().len(), 1);
@@ -248,8 +250,9 @@ async fn not_found_waits_for_a_report_until_the_deadline() {
     let hubs = MockHubs::with_errors([HubFailureKind::NotFound; 50]);
     let call = Call { deadline: Duration::from_secs(5), ..SHORT_CALL };
     let failed = resolver.with_device("d-1", call, async |at| hubs.call(&at)).await.unwrap_err();
-    assert!(
-        matches!(failed, DeviceError::Failed { again_after: Some(_), .. }),
+    assert_matches!(
+        failed,
+        DeviceError::Failed { again_after: Some(_), .. },
         "the failure is unverified: {failed:?}"
     );
     assert_eq!(hubs.called().len(), 1);

@@ -1,5 +1,6 @@
 //! Tests the fallback sources.
 
+use std::assert_matches;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -83,7 +84,7 @@ async fn cache_survives_restart_until_max_age() {
     let client = restarted.client().with_deadline(FALLBACK_DELAY + Duration::from_millis(300));
     let strict = Resolver::new(client, options(Duration::ZERO)).unwrap();
     let too_old = strict.resolve("d-1").await.unwrap_err();
-    assert!(matches!(&too_old, ResolveError::Failed(error) if error.is_unavailable()), "{too_old}");
+    assert_matches!(&too_old, ResolveError::Failed(error) if error.is_unavailable());
 }
 
 #[apply(simulated!)]
@@ -243,6 +244,6 @@ async fn explicit_weak_reads_refuse_a_node_behind_the_session() {
     let (_bed, resolver) = ahead_of_its_node().await;
     let levels = [local(), bounded(Duration::from_secs(60)), bounded(Duration::from_secs(600))];
     for result in join_all(levels.map(|level| resolver.resolve_at("d-2", level))).await {
-        assert!(matches!(&result, Err(ResolveError::Failed(error)) if error.is_unavailable()), "{result:?}");
+        assert_matches!(&result, Err(ResolveError::Failed(error)) if error.is_unavailable());
     }
 }

@@ -1,5 +1,6 @@
 //! Tests first steps from a replica.
 
+use std::assert_matches;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -134,7 +135,7 @@ async fn removed_device_gets_a_final_answer() {
     bed.directory.put("d-2", None);
     let hubs = MockHubs::with_errors([HubFailureKind::NotFound]);
     let result = strict(&bed, local()).with_device("d-2", Call::default(), async |at| hubs.call(&at)).await;
-    assert!(matches!(result, Err(DeviceError::Failed { again_after: None, .. })), "{result:?}");
+    assert_matches!(result, Err(DeviceError::Failed { again_after: None, .. }));
 }
 
 #[apply(simulated!)]
@@ -143,7 +144,7 @@ async fn not_found_without_a_quorum_is_temporary() {
     bed.directory.set_quorum(false);
     let hubs = MockHubs::with_errors([HubFailureKind::NotFound]);
     let result = strict(&bed, local()).with_device("d-1", SHORT_CALL, async |at| hubs.call(&at)).await;
-    assert!(matches!(result, Err(DeviceError::Failed { again_after: Some(_), .. })), "{result:?}");
+    assert_matches!(result, Err(DeviceError::Failed { again_after: Some(_), .. }));
 }
 
 #[apply(simulated!)]
@@ -154,7 +155,7 @@ async fn sleeping_devices_are_not_reported_without_a_quorum() {
     let call_sleeper = async || {
         let operation = async |_| Err::<(), _>(MockHubError(HubFailureKind::Offline));
         let result = resolver.with_device("d-2", Call::default(), operation).await;
-        assert!(matches!(result, Err(DeviceError::Failed { again_after: None, .. })), "{result:?}");
+        assert_matches!(result, Err(DeviceError::Failed { again_after: None, .. }));
         resolver.stats().repeats
     };
     // The first report reveals the outage. Any later one would be repeated in vain.

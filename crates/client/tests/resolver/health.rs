@@ -85,7 +85,7 @@ async fn slow_read_through_is_not_an_outage() {
     bed.directory.read_through_ms.store(300, Ordering::SeqCst);
     let resolver = bed.resolver(fast_fallback());
     let unknown = resolver.resolve("new").await;
-    assert!(matches!(unknown, Err(ResolveError::NoHub(NoHub { confirmed: true, .. }))), "{unknown:?}");
+    assert_matches!(unknown, Err(ResolveError::NoHub(NoHub { confirmed: true, .. })));
     assert_eq!(resolver.resolve("d-1").await.unwrap().source, Source::Linearizable);
 }
 

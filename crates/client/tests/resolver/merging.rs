@@ -1,5 +1,6 @@
 //! Tests lookups of several devices that share a call.
 
+use std::assert_matches;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -151,7 +152,7 @@ async fn each_caller_keeps_its_deadline() {
         let short = begin(&busy.resolver, path, &["d-1", "d-2"], Duration::from_millis(300));
         let patient = busy.begin(&["d-3", "d-4"]);
         let result = tokio::time::timeout(LONG / 3, short).await.unwrap();
-        assert!(matches!(result, Err(Error::Unavailable { .. })), "{result:?}");
+        assert_matches!(result, Err(Error::Unavailable { .. }));
         busy.release();
         assert_eq!(patient.await.unwrap(), hubs(&["hub-3", "hub-4"]));
     }
@@ -165,7 +166,7 @@ async fn caller_whose_deadline_comes_first_learns_the_cause() {
         let short = begin(&busy.resolver, path, &["d-1", "d-2"], Duration::from_secs(2));
         let _patient = busy.begin(&["d-3", "d-4"]);
         let error = short.await.unwrap_err();
-        assert!(matches!(error.api_error(), Some(ApiError::NoQuorum { .. })), "{error}");
+        assert_matches!(error.api_error(), Some(ApiError::NoQuorum { .. }), "{error}");
     }
 }
 

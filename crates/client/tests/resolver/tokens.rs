@@ -1,5 +1,6 @@
 //! Tests read tokens and sessions.
 
+use std::assert_matches;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -129,7 +130,7 @@ async fn not_found_advances_session() {
     let (bed, resolver) = start_lagging_node().await;
     bed.directory.put("d-1", None);
     let gone = resolver.resolve("d-1").await.unwrap_err();
-    assert!(matches!(&gone, ResolveError::NoHub(no_hub) if no_hub.confirmed), "{gone:?}");
+    assert_matches!(&gone, ResolveError::NoHub(no_hub) if no_hub.confirmed);
 
     resolver.resolve_at("d-1", local()).await.unwrap_err();
     bed.directory.set_quorum(false);

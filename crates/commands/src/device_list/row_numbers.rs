@@ -43,7 +43,7 @@ pub(super) fn check(header: &Header, rows: &[Vec<String>], warnings: &Warnings) 
     };
     let mut numbers: Vec<_> = numbered.iter().map(|(number, _)| *number).collect();
     numbers.sort_unstable();
-    let counts_rows = numbers[0] <= 1 && numbers.windows(2).all(|pair| pair[1] == pair[0] + 1);
+    let counts_rows = numbers[0] <= 1 && numbers.array_windows().all(|&[number, next]| next == number + 1);
     let id = &header.names[id_at];
     let problem = format!(
         "column `{id:.40}` seems to hold row numbers, such as `{first}`, and column `{other:.40}` could hold the \

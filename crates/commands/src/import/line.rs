@@ -206,6 +206,8 @@ impl Converter {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     #[test]
@@ -216,9 +218,10 @@ mod tests {
         };
         assert_eq!(convert("d", "assigned"), Ok(ImportLine::Plain("d".into())));
         assert_eq!(convert("d", "Enabled"), Ok(ImportLine::Plain("d".into())));
-        assert!(matches!(convert("d", "disabled"), Ok(ImportLine::Row(..))));
-        assert!(
-            matches!(convert("d", ""), Ok(ImportLine::Row(..))),
+        assert_matches!(convert("d", "disabled"), Ok(ImportLine::Row(..)));
+        assert_matches!(
+            convert("d", ""),
+            Ok(ImportLine::Row(..)),
             "an absent status must not enable a device"
         );
         assert!(convert("d d", "").unwrap_err().contains("device ID `d d`"));

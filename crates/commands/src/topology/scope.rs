@@ -1,7 +1,5 @@
 //! `berth scope`.
 
-use std::convert::Infallible;
-
 use berth_client::{Client, v1};
 use berth_core::HubName;
 use berth_json::topology::Scope;
@@ -106,7 +104,7 @@ impl TopologyObject for v1::Scope {
     type List = ReadArgs;
     type New = ScopeFields;
     type Fields = ScopeUpdate;
-    type Extra = Infallible;
+    type Extra = !;
 
     fn members(&self, stored: &Scope) -> [Vec<String>; 2] {
         let given = Vec::from_iter(self.linked_hubs.iter().flat_map(|name| HubName::parse(name)));
@@ -121,7 +119,7 @@ impl TopologyObject for v1::Scope {
         update.accept.is_some()
     }
 
-    async fn run_extra(_: &Client, command: Infallible, _: &mut Screen) -> Result<(), Failure> {
+    async fn run_extra(_: &Client, command: !, _: &mut Screen) -> Result<(), Failure> {
         match command {}
     }
 }

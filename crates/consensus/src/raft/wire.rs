@@ -272,6 +272,8 @@ fn check_format(format: u32) -> Result<(), WireError> {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use proptest::prelude::*;
     use prost::Message;
 
@@ -347,7 +349,7 @@ mod tests {
     #[test]
     fn commit_position_of_later_term_is_refused() {
         assert!(decode(Some(7), &[], 5).is_ok());
-        assert!(matches!(decode(Some(7), &[], 6), Err(WireError::LaterCommit { term: 5, committed: 6 })));
+        assert_matches!(decode(Some(7), &[], 6), Err(WireError::LaterCommit { term: 5, committed: 6 }));
     }
 
     #[test]
@@ -355,7 +357,7 @@ mod tests {
         assert!(decode(None, &[0, 1], 5).is_ok() && decode(Some(7), &[8, 9], 5).is_ok());
         for (previous, indexes) in [(None, [1, 2]), (Some(7), [9, 10]), (Some(7), [7, 8]), (Some(7), [8, 10])]
         {
-            assert!(matches!(decode(previous, &indexes, 5), Err(WireError::Gap { .. })), "{indexes:?}");
+            assert_matches!(decode(previous, &indexes, 5), Err(WireError::Gap { .. }), "{indexes:?}");
         }
     }
 

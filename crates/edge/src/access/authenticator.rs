@@ -98,8 +98,8 @@ impl Authenticator {
         reload.into_iter().chain(issuers).collect()
     }
 
-    /// Reloads the role file and refreshes the signing keys. Never returns.
-    pub fn run(self: Arc<Self>) -> BoxFuture<'static, ()> {
+    /// Reloads the role file and refreshes the signing keys.
+    pub fn run(self: Arc<Self>) -> BoxFuture<'static, !> {
         Box::pin(async move {
             let Some(path) = &self.path else { return std::future::pending().await };
             let mut file = FileWatcher::new(path);

@@ -10,7 +10,6 @@ mod probe;
 mod refusal;
 mod session;
 
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
@@ -62,15 +61,15 @@ impl<S> Layer<S> for AccessLayer {
 
 impl<S, B> Service<Call<B>> for AccessService<S>
 where
-    S: Service<Call<B>, Response = Response<Body>, Error = Infallible> + Clone + Send + 'static,
+    S: Service<Call<B>, Response = Response<Body>, Error = !> + Clone + Send + 'static,
     S::Future: Send + 'static,
     B: Send + 'static,
 {
     type Response = Response<Body>;
-    type Error = Infallible;
+    type Error = !;
     type Future = Either<S::Future, ResponseFuture>;
 
-    fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+    fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), !>> {
         self.inner.poll_ready(cx)
     }
 
@@ -107,7 +106,7 @@ where
 impl<S> AccessService<S> {
     fn call_as<B>(&mut self, caller: Arc<Caller>, mut call: Call<B>) -> Either<S::Future, ResponseFuture>
     where
-        S: Service<Call<B>, Response = Response<Body>, Error = Infallible>,
+        S: Service<Call<B>, Response = Response<Body>, Error = !>,
         S::Future: Send + 'static,
     {
         call_log::note_caller(&caller.name);
@@ -157,7 +156,7 @@ pub(super) async fn unless_revoked<T>(
 async fn run_until_revoked(
     response: ResponseFuture,
     mut revocation: Revocation,
-) -> Result<Response<Body>, Infallible> {
+) -> Result<Response<Body>, !> {
     let response = tokio::select! {
         biased;
         status = &mut revocation => errors::response(status),

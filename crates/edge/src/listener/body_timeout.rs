@@ -200,6 +200,8 @@ impl Drop for TimeoutBody {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use futures_util::{StreamExt, stream};
     use http_body_util::{BodyExt, StreamBody};
     use tonic::Code;
@@ -311,12 +313,12 @@ mod tests {
         let (response, _dropped) = stream();
         let body = TimeoutBody::wrap(response, import_method(idle), None, Some(activity.clone())).into_body();
         let error = final_error(body).await;
-        assert!(matches!(error, ApiError::OutcomeUnknown { .. }), "{error:?}");
+        assert_matches!(error, ApiError::OutcomeUnknown { .. });
         activity.record_response();
         let (response, _dropped) = stream();
         let body = TimeoutBody::wrap(response, import_method(idle), None, Some(activity)).into_body();
         let error = final_error(body).await;
-        assert!(matches!(error, ApiError::DeadlineExceeded { .. }), "{error:?}");
+        assert_matches!(error, ApiError::DeadlineExceeded { .. });
     }
 
     #[tokio::test]

@@ -1,7 +1,6 @@
 //! Limits concurrent calls per class. Excess calls are rejected before decoding, because a queue would only
 //! hide the overload.
 
-use std::convert::Infallible;
 use std::fmt;
 use std::future::Future;
 use std::net::SocketAddr;
@@ -236,13 +235,13 @@ impl<S> Layer<S> for LimitLayer {
 
 impl<S, B> Service<Call<B>> for LimitService<S>
 where
-    S: Service<Call<B>, Response = Response<Body>, Error = Infallible>,
+    S: Service<Call<B>, Response = Response<Body>, Error = !>,
 {
     type Response = Response<Body>;
-    type Error = Infallible;
+    type Error = !;
     type Future = LimitFuture<S::Future>;
 
-    fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+    fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), !>> {
         self.inner.poll_ready(cx)
     }
 
@@ -273,9 +272,9 @@ pin_project! {
 
 impl<F> Future for LimitFuture<F>
 where
-    F: Future<Output = Result<Response<Body>, Infallible>>,
+    F: Future<Output = Result<Response<Body>, !>>,
 {
-    type Output = Result<Response<Body>, Infallible>;
+    type Output = Result<Response<Body>, !>;
 
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         match self.project() {

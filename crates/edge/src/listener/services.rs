@@ -1,6 +1,5 @@
 //! Dispatches a call by its request path. Exact names need no general HTTP router.
 
-use std::convert::Infallible;
 use std::sync::{Arc, LazyLock};
 
 use foldhash::HashMap;
@@ -38,7 +37,7 @@ impl Services {
     #[must_use]
     pub fn with<S>(mut self, build: impl FnOnce() -> Option<S> + Send + 'static) -> Self
     where
-        S: Service<Request<Body>, Response = Response<Body>, Error = Infallible, Future = ResponseFuture>,
+        S: Service<Request<Body>, Response = Response<Body>, Error = !, Future = ResponseFuture>,
         S: NamedService + Clone + Send + Sync + 'static,
     {
         let service = LazyLock::new(build);

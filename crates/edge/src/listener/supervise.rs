@@ -1,6 +1,5 @@
 //! The outermost layer of a client's call: its span, its metrics, its deadline and its panics.
 
-use std::convert::Infallible;
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 
@@ -24,7 +23,7 @@ pub(super) fn supervise<B, S>(
     mut service: S,
 ) -> impl Future<Output = Response<Body>> + use<B, S>
 where
-    S: Service<Call<B>, Response = Response<Body>, Error = Infallible>,
+    S: Service<Call<B>, Response = Response<Body>, Error = !>,
 {
     let observer = Observer::start(metrics, &call);
     async move {

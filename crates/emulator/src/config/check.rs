@@ -176,6 +176,8 @@ fn check_policies(host: &str, policies: &[PolicyConfig]) -> Result<(), ConfigErr
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     const VALID: &str = r#"
@@ -207,7 +209,7 @@ mod tests {
 
     #[test]
     fn errors_identify_problem_without_leaking_secrets() {
-        assert!(matches!(config_error("listen = 1"), ConfigError::Syntax { line: 1, .. }));
+        assert_matches!(config_error("listen = 1"), ConfigError::Syntax { line: 1, .. });
         for input in [
             "listen_http = 'topsecret'",
             "[throttle]\nfactor = 'topsecret'",
@@ -223,14 +225,14 @@ mod tests {
         }
         assert!(config_error("[throttle]\nfactor = 'x'").to_string().contains("`factor`"));
         assert!(config_error("nonesuch = 1").to_string().contains("`nonesuch`"));
-        assert!(matches!(config_error("[throttle]\nfactor = 0.0"), ConfigError::OutOfBounds { .. }));
-        assert!(matches!(config_error("[throttle]\nfactor = nan"), ConfigError::OutOfBounds { .. }));
+        assert_matches!(config_error("[throttle]\nfactor = 0.0"), ConfigError::OutOfBounds { .. });
+        assert_matches!(config_error("[throttle]\nfactor = nan"), ConfigError::OutOfBounds { .. });
         let twice = VALID.replace("dps-a.azure-devices-provisioning.net", "hub-a.azure-devices.net");
-        assert!(matches!(config_error(&twice), ConfigError::Duplicate { .. }));
+        assert_matches!(config_error(&twice), ConfigError::Duplicate { .. });
         let unlinked = VALID.replace("host = \"hub-a", "host = \"hub-b");
-        assert!(matches!(config_error(&unlinked), ConfigError::UnknownHub { .. }));
+        assert_matches!(config_error(&unlinked), ConfigError::UnknownHub { .. });
         let port = VALID.replace("Hub-A.azure-devices.net", "hub-a:8443");
-        assert!(matches!(config_error(&port), ConfigError::Host { .. }));
+        assert_matches!(config_error(&port), ConfigError::Host { .. });
     }
 
     #[test]

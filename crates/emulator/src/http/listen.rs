@@ -1,6 +1,5 @@
 //! The listener for HTTP/1.1, AMQP and AMQP in WebSockets, with optional TLS.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -150,7 +149,7 @@ async fn serve_http(stream: BufReader<Box<dyn Io>>, service: Arc<EmulatorService
     let handler = service_fn(move |request| {
         let (service, pending) = (Arc::clone(&service), Arc::clone(&pending));
         async move {
-            Ok::<_, Infallible>(match websocket::is_upgrade(&request) {
+            Ok::<_, !>(match websocket::is_upgrade(&request) {
                 true => accept_websocket(&service, request, &pending),
                 false => respond(&service, request).await,
             })

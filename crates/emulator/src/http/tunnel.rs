@@ -1,7 +1,5 @@
 //! Answers `CONNECT`, so that an SDK can use the plain port as its HTTPS proxy. The emulator itself serves the tunnel.
 
-use std::convert::Infallible;
-
 use berth_host::net::TcpStream;
 use http::{Method, Request, Response, StatusCode};
 use hyper::body::Incoming;
@@ -29,7 +27,7 @@ pub(super) async fn accept(
             *response.body_mut() =
                 format!("The emulator does not serve `{host}`. Add that host to NO_PROXY.\n");
         }
-        std::future::ready(Ok::<_, Infallible>(response))
+        std::future::ready(Ok::<_, !>(response))
     });
     http1::Builder::new().serve_connection(TokioIo::new(stream), handler).with_upgrades().await.ok()?;
     let (upgrade, host) = accepted.into_inner()?;

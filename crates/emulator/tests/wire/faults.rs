@@ -1,5 +1,7 @@
 //! Fault injection, the control API and the state file.
 
+use std::assert_matches;
+
 use berth_emulator::{Command, CommandError, FailNext, LoadError, StartError};
 use serde_json::{Value, json};
 
@@ -60,7 +62,7 @@ async fn outage_affects_only_its_service() {
     bed.command(outage(DPS, false)).await;
     bed.call("GET", DPS, "/enrollments/none", request()).await.expect(404);
     let unknown = bed.running.command(outage("hub-z.azure-devices.net", true)).await.unwrap_err();
-    assert!(matches!(unknown, CommandError::Unknown { .. }));
+    assert_matches!(unknown, CommandError::Unknown { .. });
 }
 
 #[tokio::test]
@@ -275,11 +277,11 @@ async fn seed_creates_devices_and_place_moves_them() {
     };
     assert_eq!(bed.command(seed(HUB_A, 1_000)).await, json!({ "made": 1_000 }));
     assert_eq!(bed.command(seed(HUB_B, 1_001)).await, json!({ "made": 1 }));
-    assert!(matches!(bed.running.command(seed(HUB_A, 900_000)).await, Err(CommandError::OutOfBounds { .. })));
+    assert_matches!(bed.running.command(seed(HUB_A, 900_000)).await, Err(CommandError::OutOfBounds { .. }));
     bed.advance_ms(60_000);
     let place = |id: &str| Command::Place { dps: DPS.into(), registration_id: id.into(), hub: HUB_B.into() };
     bed.command(place("S-000007")).await;
-    assert!(matches!(bed.running.command(place("unknown")).await, Err(CommandError::Refused { .. })));
+    assert_matches!(bed.running.command(place("unknown")).await, Err(CommandError::Refused { .. }));
     let record = bed.call("GET", DPS, "/registrations/s-000007", request()).await.expect(200).body;
     assert_eq!(
         (&record["assignedHub"], &record["lastUpdatedDateTimeUtc"]),

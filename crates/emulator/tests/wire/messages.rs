@@ -1,5 +1,6 @@
 //! Cloud-to-device messages and feedback. AMQP without TLS reaches the first hub.
 
+use std::assert_matches;
 use std::path::Path;
 use std::time::Duration;
 
@@ -115,7 +116,7 @@ async fn rejected_messages_are_not_queued() {
 #[tokio::test]
 async fn sends_need_a_current_token_with_service_connect() {
     let (bed, client) = start(|_| {}).await;
-    assert!(matches!(connect(&bed, &owner_token(HUB_B)).await, Err(ClientError::Unauthorized(_))));
+    assert_matches!(connect(&bed, &owner_token(HUB_B)).await, Err(ClientError::Unauthorized(_)));
     let token = |policy| sas(HUB_A, &key(), Some(policy), START.unix_seconds() + 10);
     for token in [token("registryReadWrite"), "Bearer reader-token".into()] {
         client.put_token(&token).await.unwrap();
@@ -206,12 +207,10 @@ async fn interrupted_sends_have_no_outcome() {
     send(&client, "next").await;
     assert!(tokio::time::timeout(Duration::from_millis(50), &mut held).await.is_err());
     bed.command(Command::ClearFaults).await;
-    assert!(
-        matches!(held.await, Err(SendError::Rejected(refusal)) if refusal.condition == Condition::Timeout)
-    );
+    assert_matches!(held.await, Err(SendError::Rejected(refusal)) if refusal.condition == Condition::Timeout);
 
     interrupt(SendInterruption::Drop).await;
-    assert!(matches!(client.send(message("dropped"), TIMEOUT).await, Err(SendError::Unknown(_))));
+    assert_matches!(client.send(message("dropped"), TIMEOUT).await, Err(SendError::Unknown(_)));
     assert_eq!(ids(&bed, Queued), ["next", "dropped"]);
 }
 

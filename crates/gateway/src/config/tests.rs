@@ -1,3 +1,4 @@
+use std::assert_matches;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -111,10 +112,10 @@ fn entra_settings_and_callers_are_validated() {
     assert_eq!(entra.audiences, ["https://iothubs.azure.net"]);
     assert!(entra.issuers.iter().all(|issuer| issuer.contains(TENANT)));
     let published = format!("/{TENANT}/discovery/v2.0/keys");
-    assert!(matches!(&entra.keys, JwksLocation::Url { path, is_plain: false, .. } if *path == published));
+    assert_matches!(&entra.keys, JwksLocation::Url { path, is_plain: false, .. } if *path == published);
     let loopback =
         entra_config(&[&app], |entra| entra.keys_url = Some("http://127.0.0.1:80/k?v=1".to_owned())).unwrap();
-    assert!(matches!(loopback.entra.unwrap().keys, JwksLocation::Url { is_plain: true, .. }));
+    assert_matches!(loopback.entra.unwrap().keys, JwksLocation::Url { is_plain: true, .. });
 
     let error_for = |callers: &[&str], edit| entra_config(callers, edit).unwrap_err().to_string();
     for (message, reason) in [

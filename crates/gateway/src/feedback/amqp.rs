@@ -1,7 +1,6 @@
 //! Feedback over AMQP. All listeners share one link to each hub, which exists only while an app listens.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::convert::Infallible;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -118,7 +117,7 @@ async fn read_hub(connection: Arc<HubConnection>, queue: Arc<BatchQueue>) {
     }
 }
 
-async fn read_link(connection: &HubConnection, queue: &BatchQueue) -> Result<Infallible, ClientError> {
+async fn read_link(connection: &HubConnection, queue: &BatchQueue) -> Result<!, ClientError> {
     let mut receiver = connection.feedback().await?;
     loop {
         queue.push(receiver.receive().await?).await;

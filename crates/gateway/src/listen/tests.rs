@@ -17,12 +17,9 @@ struct EndlessBody(#[expect(dead_code, reason = "dropping the sender is the sign
 
 impl Body for EndlessBody {
     type Data = Bytes;
-    type Error = Infallible;
+    type Error = !;
 
-    fn poll_frame(
-        self: Pin<&mut Self>,
-        _: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
+    fn poll_frame(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, !>>> {
         Poll::Ready(Some(Ok(Frame::data(Bytes::from_static(&[b' '; 16_384])))))
     }
 }

@@ -3,7 +3,6 @@
 //! It shows the throughput of tonic alone on this machine. Like a node, it runs in its own process. It either
 //! decodes and encodes the messages, as a real service must, or only transfers their bytes.
 
-use std::convert::Infallible;
 use std::io::{BufRead, BufReader, Read, Write};
 use std::path::Path;
 use std::process::{Child, ChildStdin, Command, Stdio};
@@ -133,10 +132,10 @@ impl EchoService {
 
 impl tonic::codegen::Service<http::Request<Body>> for EchoService {
     type Response = http::Response<Body>;
-    type Error = Infallible;
-    type Future = BoxFuture<'static, Result<Self::Response, Infallible>>;
+    type Error = !;
+    type Future = BoxFuture<'static, Result<Self::Response, !>>;
 
-    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), !>> {
         Poll::Ready(Ok(()))
     }
 
@@ -157,7 +156,7 @@ fn respond<C>(
     codec: C,
     response: &Arc<C::Encode>,
     request: http::Request<Body>,
-) -> BoxFuture<'static, Result<http::Response<Body>, Infallible>>
+) -> BoxFuture<'static, Result<http::Response<Body>, !>>
 where
     C: Codec + Send + 'static,
     C::Encode: Clone + Send + Sync + 'static,

@@ -1,6 +1,5 @@
 //! Runs each node of `berth dev` as a child process, and restarts it if it dies.
 
-use std::convert::Infallible;
 use std::fs::{self, File};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
@@ -72,7 +71,7 @@ impl Nodes {
         STARTING.until("the nodes are ready", are_ready).await
     }
 
-    pub(super) async fn supervise(&mut self, screen: &mut Screen) -> Result<Infallible, Failure> {
+    pub(super) async fn supervise(&mut self, screen: &mut Screen) -> Result<!, Failure> {
         loop {
             tokio::time::sleep(CHECK_INTERVAL).await;
             for node in &mut self.0 {

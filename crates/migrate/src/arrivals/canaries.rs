@@ -109,8 +109,7 @@ impl Canaries {
         })
     }
 
-    /// Never returns.
-    pub async fn run(&self) {
+    pub async fn run(&self) -> ! {
         loop {
             self.run_round().await;
             self.term.clock.idle(ROUND_INTERVAL).await;

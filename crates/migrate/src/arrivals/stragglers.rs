@@ -74,8 +74,7 @@ impl StragglerChecks {
         }
     }
 
-    /// Never returns.
-    pub async fn run(mut self) {
+    pub async fn run(mut self) -> ! {
         loop {
             self.term.clock.idle(ROUND_INTERVAL).await;
             let mut checks = 0;

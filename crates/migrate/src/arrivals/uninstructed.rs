@@ -109,8 +109,8 @@ impl UninstructedArrivals {
         !self.blind.lock().contains(&no)
     }
 
-    /// Runs one search for each migration and scope. Never returns.
-    pub async fn run(&self) {
+    /// Runs one search for each migration and scope.
+    pub async fn run(&self) -> ! {
         // A search is `None` while it runs.
         let mut searches = BTreeMap::new();
         let mut running = FuturesUnordered::new();

@@ -30,8 +30,8 @@ const IDLE_TURNS_MAX: usize = 5;
 /// Attempts to get the budget for one query.
 const QUERY_ATTEMPTS_MAX: usize = 4;
 
-/// Runs one task for each phase of each such migration. Never returns.
-pub async fn follow_members(leader: Arc<Leader>) {
+/// Runs one task for each phase of each such migration.
+pub async fn follow_members(leader: Arc<Leader>) -> ! {
     let mut tasks = Tasks::new(leader.term.raft.panics());
     let mut running = BTreeMap::<_, AbortHandle>::new();
     loop {

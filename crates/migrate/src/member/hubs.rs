@@ -54,10 +54,10 @@ pub async fn probe_hubs(leader: &Leader, no: MigrationNo) -> KnownHubs {
     Arc::new(known)
 }
 
-/// Records which hubs each rollback finds unreadable, if it switches lookups. Never returns.
+/// Records which hubs each rollback finds unreadable, if it switches lookups.
 ///
 /// Such a hub counts as lost. The members' workers record only for devices with DPS, and only while the rollback lasts.
-pub async fn probe_rollbacks(leader: &Leader) {
+pub async fn probe_rollbacks(leader: &Leader) -> ! {
     loop {
         leader.term.clock.idle(ROLLBACK_CHECK_INTERVAL).await;
         let snapshot = leader.term.directory.newest();

@@ -84,7 +84,7 @@ mod tests {
             }
         }
         assert_eq!(at_ms.len(), NUDGES_PER_MOVE_MAX as usize);
-        let gaps: Vec<u64> = at_ms.windows(2).map(|pair| (pair[1] - pair[0]) / 60_000).collect();
+        let gaps: Vec<u64> = at_ms.array_windows().map(|[at, next]| (next - at) / 60_000).collect();
         assert_eq!(gaps[..10], [1, 2, 4, 8, 16, 32, 64, 128, 256, 256]);
     }
 }

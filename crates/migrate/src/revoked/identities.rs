@@ -15,8 +15,8 @@ use super::{CONCURRENCY_MAX, Candidate, RETRY_DELAY, ROUND_INTERVAL, ROUND_READS
 type NextReads = BTreeMap<(DeviceId, Epoch), Option<Duration>>;
 
 impl RevokedMembers {
-    /// Never returns. A hub that hangs must not delay the reads of enrollments, so this has its own loop.
-    pub(super) async fn watch_identities(&self) {
+    /// A hub that hangs must not delay the reads of enrollments, so this has its own loop.
+    pub(super) async fn watch_identities(&self) -> ! {
         let mut next_reads = NextReads::new();
         loop {
             let now = self.term.clock.monotonic();

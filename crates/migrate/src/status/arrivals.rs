@@ -183,7 +183,7 @@ mod tests {
             }
             let counts = Vec::from_iter(history.samples.iter().map(|(_, count)| *count));
             prop_assert_eq!((counts[0], counts[counts.len() - 1]), (0, seconds));
-            prop_assert!(counts.windows(2).all(|pair| pair[1] - pair[0] <= seconds / 90), "{counts:?}");
+            prop_assert!(counts.array_windows().all(|[count, next]| next - count <= seconds / 90), "{counts:?}");
         }
     }
 

@@ -16,8 +16,7 @@ use crate::moves::Moves;
 use crate::status::surveys::{Finding, SURVEY_TIME_MAX, SurveyOrder, SurveyResult};
 
 impl Moves {
-    /// Never returns.
-    pub async fn run_surveys(self: Arc<Self>) {
+    pub async fn run_surveys(self: Arc<Self>) -> ! {
         loop {
             for order in self.holds.due_surveys().await {
                 let moves = Arc::clone(&self);

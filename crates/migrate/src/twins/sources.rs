@@ -40,8 +40,8 @@ impl LeftTwins {
         Self { leader, restorer, reports: Mutex::default() }
     }
 
-    /// Runs one task for each lost source, so that a silent hub delays no other. Never returns.
-    pub async fn run(self: Arc<Self>) {
+    /// Runs one task for each lost source, so that a silent hub delays no other.
+    pub async fn run(self: Arc<Self>) -> ! {
         let term = &self.leader.term;
         let mut tasks = Tasks::new(term.raft.panics());
         let mut running = BTreeMap::new();

@@ -27,8 +27,8 @@ impl AzureAccess {
         pause
     }
 
-    /// Sends the back-offs to all members when one begins, and repeats them while this node leads. Never returns.
-    pub(crate) fn share_back_offs(self: Arc<Self>) -> BoxFuture<'static, ()> {
+    /// Sends the back-offs to all members when one begins, and repeats them while this node leads.
+    pub(crate) fn share_back_offs(self: Arc<Self>) -> BoxFuture<'static, !> {
         Box::pin(async move {
             // A silent member must not delay the next round for the others.
             let mut calls = FuturesUnordered::new();

@@ -129,7 +129,7 @@ impl EnrollmentWriter {
                     Ok(_) => break,
                     Err(error) => {
                         // A mixed batch does not reveal which name DPS refused. The caller writes its items singly.
-                        let has_one_host = updates.windows(2).all(|pair| pair[0].host == pair[1].host);
+                        let has_one_host = updates.array_windows().all(|[one, next]| one.host == next.host);
                         if !(is_bad_request(&error)
                             && has_one_host
                             && updates.iter_mut().all(Update::try_other_host))

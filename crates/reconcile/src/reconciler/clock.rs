@@ -17,8 +17,8 @@ const AGREEMENT_MS: u64 = 10_000;
 const EARLIEST_MS: u64 = 1_767_225_600_000;
 
 impl Reconciler {
-    /// Checks the log's clock while this node leads. Never returns.
-    pub(crate) fn watch_log_clock(self) -> BoxFuture<'static, ()> {
+    /// Checks the log's clock while this node leads.
+    pub(crate) fn watch_log_clock(self) -> BoxFuture<'static, !> {
         Box::pin(async move {
             self.while_leading(|_| async {
                 loop {
@@ -26,7 +26,7 @@ impl Reconciler {
                     tokio::time::sleep(POLL_INTERVAL).await;
                 }
             })
-            .await;
+            .await
         })
     }
 

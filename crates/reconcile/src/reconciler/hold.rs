@@ -15,15 +15,15 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const RETRY_DELAY: Duration = Duration::from_secs(60);
 
 impl Reconciler {
-    /// Sweeps while this node leads a cluster that is on hold. Never returns.
-    pub(crate) fn watch_hold(self) -> BoxFuture<'static, ()> {
+    /// Sweeps while this node leads a cluster that is on hold.
+    pub(crate) fn watch_hold(self) -> BoxFuture<'static, !> {
         Box::pin(async move {
             self.while_leading(|_| async {
                 self.sweep_until_released().await;
                 // Only a restore sets the hold.
                 std::future::pending().await
             })
-            .await;
+            .await
         })
     }
 

@@ -79,8 +79,8 @@ impl Reconciler {
         self.sweep_slot().last.clone()
     }
 
-    /// Runs the sweeps of operators and evacuations, and the periodic and early ones if `interval` is set. Never returns.
-    pub(crate) async fn run_sweeps(self, interval: Option<Duration>) {
+    /// Runs the sweeps of operators and evacuations, and the periodic and early ones if `interval` is set.
+    pub(crate) async fn run_sweeps(self, interval: Option<Duration>) -> ! {
         let run = async |leader: Arc<Leader>| {
             let early = OptionFuture::from(interval.map(|_| watch_counts(&leader)));
             let retries = OptionFuture::from(interval.map(|_| watch_silent_targets(&leader)));
@@ -91,7 +91,7 @@ impl Reconciler {
                 watch_emptied_hubs(&leader)
             );
         };
-        self.while_leading(run).await;
+        self.while_leading(run).await
     }
 
     async fn run_term_sweeps(&self, leader: Arc<Leader>, interval: Option<Duration>) {

@@ -40,8 +40,7 @@ struct CountWatch<'a> {
     waits: parking_lot::Mutex<BTreeMap<ScopeNo, (Duration, Backoff)>>,
 }
 
-/// Never returns.
-pub(crate) async fn watch_counts(leader: &Leader) {
+pub(crate) async fn watch_counts(leader: &Leader) -> ! {
     let watch = CountWatch { leader, waits: parking_lot::Mutex::default() };
     // A hub's listing can take hours, so the next rounds run beside it.
     let mut hub_sweep = FuturesUnordered::new();

@@ -10,8 +10,7 @@ use crate::term::sweep_results::SweepTarget;
 
 const RETRY_INTERVAL: Duration = Duration::from_mins(10);
 
-/// Never returns.
-pub(crate) async fn watch_silent_targets(leader: &Leader) {
+pub(crate) async fn watch_silent_targets(leader: &Leader) -> ! {
     loop {
         leader.term.clock.idle(RETRY_INTERVAL).await;
         let targets = std::mem::take(&mut leader.term.sweep_results.lock().gaps.silent);

@@ -25,8 +25,7 @@ use crate::term::repeats::{Lane, Work};
 const ROUND_INTERVAL: Duration = Duration::from_millis(200);
 
 impl Verifier {
-    /// Never returns.
-    pub(crate) async fn watch_repeats(&self) {
+    pub(crate) async fn watch_repeats(&self) -> ! {
         if let Err(error) = self.inherit_placements().await {
             tracing::warn!(
                 problem = error.problem,

@@ -109,6 +109,7 @@ impl<K: Hash + Eq, V> Drop for FlightOwner<K, V> {
 
 #[cfg(test)]
 mod tests {
+
     use super::*;
 
     #[tokio::test]

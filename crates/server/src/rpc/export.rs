@@ -210,7 +210,7 @@ mod tests {
             for partitions in [1, 2, 3, 7, 256] {
                 let parts: Vec<_> = (0..partitions).map(|n| partition_pages(pages, n, partitions)).collect();
                 assert_eq!(parts.iter().map(ExactSizeIterator::len).sum::<usize>(), pages as usize);
-                assert!(parts.windows(2).all(|pair| pair[0].end == pair[1].start));
+                assert!(parts.array_windows().all(|[part, next]| part.end == next.start));
                 assert_eq!((parts[0].start, parts[parts.len() - 1].end), (0, pages));
             }
         }

@@ -11,8 +11,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// A trim also frees this fraction of the limit, so that trims are rare.
 const SLACK_DIVISOR: u64 = 32;
 
-/// Deletes the oldest records while this node leads. Never returns.
-pub(super) async fn trim_history(raft: Arc<RaftNode>, directory: Directory, bytes_max: u64) {
+/// Deletes the oldest records while this node leads.
+pub(super) async fn trim_history(raft: Arc<RaftNode>, directory: Directory, bytes_max: u64) -> ! {
     loop {
         if raft.is_leader() && directory.newest().history_bytes() > bytes_max {
             let trim = Payload::trim_history(directory.now().0, bytes_max - bytes_max / SLACK_DIVISOR);

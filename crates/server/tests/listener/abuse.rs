@@ -1,5 +1,6 @@
 //! Tests with misbehaving clients: raw HTTP/2 and other protocols.
 
+use std::assert_matches;
 use std::sync::Arc;
 
 use berth_edge::listener::Limits;
@@ -243,7 +244,7 @@ async fn refuses_second_connection(limits: Limits) {
     let mut second = TcpStream::connect(node.addr).await.unwrap();
     let mut buffer = [0; 16];
     let closed = tokio::time::timeout(WAIT_TIMEOUT, second.read(&mut buffer)).await.unwrap();
-    assert!(matches!(closed, Ok(0) | Err(_)));
+    assert_matches!(closed, Ok(0) | Err(_));
     node.wait_for("berth_connections_refused_total 1").await;
     first.1.abort();
     node.wait_for("berth_connections_open 0").await;
@@ -267,7 +268,7 @@ async fn http1_gets_hint_and_silent_sockets_are_closed() {
     let mut buffer = [0; 16];
     for stream in [&mut silent, &mut slow] {
         let closed = tokio::time::timeout(WAIT_TIMEOUT, stream.read(&mut buffer)).await.unwrap();
-        assert!(matches!(closed, Ok(0) | Err(_)));
+        assert_matches!(closed, Ok(0) | Err(_));
     }
     node.wait_for("berth_connections_open 0").await;
 }

@@ -1,5 +1,6 @@
 //! Tests limits, panics, metrics and shutdown with a well-behaved client.
 
+use std::assert_matches;
 use std::time::{Duration, Instant};
 
 use berth_edge::listener::Limits;
@@ -33,7 +34,7 @@ async fn overload_rejects_lookups_but_not_health_checks() {
     assert_eq!(status.code(), Code::ResourceExhausted);
     assert!(status.get_details_retry_info().is_some_and(|info| info.retry_delay.is_some()));
     assert!(status.get_details_quota_failure().is_some());
-    assert!(matches!(api_error(&status), ApiError::Overloaded { limit: 2, .. }), "{status:?}");
+    assert_matches!(api_error(&status), ApiError::Overloaded { limit: 2, .. }, "{status:?}");
     let mut health = HealthClient::new(node.channel().await);
     assert!(health.check(HealthCheckRequest::default()).await.is_ok());
 
@@ -76,7 +77,7 @@ async fn streams_have_separate_limit() {
 
     let (_sender, requests) = tokio::sync::mpsc::channel::<LookupStreamRequest>(1);
     let status = client.lookup_stream(ReceiverStream::new(requests)).await.unwrap_err();
-    assert!(matches!(api_error(&status), ApiError::Overloaded { limit: 2, .. }), "{status:?}");
+    assert_matches!(api_error(&status), ApiError::Overloaded { limit: 2, .. }, "{status:?}");
     drop(open);
     node.wait_for("berth_rpc_permits_in_use{class=\"streams\"} 0").await;
 }
@@ -86,7 +87,7 @@ async fn panic_fails_only_its_own_call() {
     let node = TestListener::start(LIMITS);
     let mut client = node.client().await;
     let status = client.lookup(device("panic")).await.unwrap_err();
-    assert!(matches!(api_error(&status), ApiError::Internal { .. }), "{status:?}");
+    assert_matches!(api_error(&status), ApiError::Internal { .. }, "{status:?}");
     assert!(client.lookup(device("next")).await.is_ok());
 
     let (sender, requests) = tokio::sync::mpsc::channel(4);
@@ -95,7 +96,7 @@ async fn panic_fails_only_its_own_call() {
     assert_eq!(stream.message().await.unwrap().unwrap().tag, 1);
     sender.send(LookupStreamRequest { tag: 666, lookup: None }).await.unwrap();
     let status = stream.message().await.unwrap_err();
-    assert!(matches!(api_error(&status), ApiError::Internal { .. }), "{status:?}");
+    assert_matches!(api_error(&status), ApiError::Internal { .. }, "{status:?}");
     drop(stream);
     node.wait_for("berth_rpc_permits_in_use{class=\"lookups\"} 0").await;
 }

@@ -115,7 +115,7 @@ fn read_range(
         let (older, newer) =
             versions.split_at(versions.partition_point(|v| v.generation <= manifest.generation));
         found.orphans.extend(newer.iter().map(|version| version.stored(kind)));
-        found.superseded.extend(older.windows(2).map(|pair| (pair[0].stored(kind), pair[1].generation)));
+        found.superseded.extend(older.array_windows().map(|[one, next]| (one.stored(kind), next.generation)));
         let Some(version @ &ObjectVersion { generation, .. }) = older.last() else { return Ok(true) };
         let checked = seal::join(PartKey { kind, generation, part: 0 }, &version.parts)
             .map_err(|e| e.to_string())

@@ -278,6 +278,8 @@ impl PageTree {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     #[test]
@@ -286,16 +288,14 @@ mod tests {
         // Printing the panic's backtrace can take seconds on a busy machine.
         let ample = Duration::from_secs(600);
         let panicked = run_with_watchdog::<()>(dir, ample, || panic!("node is torn"));
-        assert!(
-            matches!(panicked, Err(DiskError::Damaged { reason, .. }) if reason.contains("node is torn"))
-        );
+        assert_matches!(panicked, Err(DiskError::Damaged { reason, .. }) if reason.contains("node is torn"));
         let (release, blocker) = mpsc::channel::<()>();
         let hung = run_with_watchdog(dir, Duration::from_millis(10), move || {
             let _ = blocker.recv();
             Ok(())
         });
-        assert!(matches!(hung, Err(DiskError::OpenTooSlow { .. })));
+        assert_matches!(hung, Err(DiskError::OpenTooSlow { .. }));
         drop(release);
-        assert!(matches!(run_with_watchdog(dir, ample, || Ok(7)), Ok(7)));
+        assert_matches!(run_with_watchdog(dir, ample, || Ok(7)), Ok(7));
     }
 }

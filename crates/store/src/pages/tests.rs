@@ -2,6 +2,7 @@
 
 use super::*;
 use proptest::prelude::*;
+use std::assert_matches;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -319,8 +320,8 @@ fn loading_rejects_misplaced_rows() {
     assert!(count > 4);
     let mut contents = LoadedTables::with_page_counts(root.hash_key(), row_hash, [count; TableId::COUNT]);
     let first = root.rows_in_page(TableId::Devices, 0).map(|page| page.bytes().to_vec()).unwrap();
-    assert!(matches!(contents.add_page(TableId::Devices, 1, &first), Err(PageDamage::Misplaced { .. })));
-    assert!(matches!(contents.add_page(TableId::Devices, count, &first), Err(PageDamage::NoSuchPage { .. })));
+    assert_matches!(contents.add_page(TableId::Devices, 1, &first), Err(PageDamage::Misplaced { .. }));
+    assert_matches!(contents.add_page(TableId::Devices, count, &first), Err(PageDamage::NoSuchPage { .. }));
     assert_eq!(contents.add_page(TableId::Devices, 0, &first), Ok(()));
 }
 

@@ -1,5 +1,7 @@
 //! Authentication, listeners and the connection limit.
 
+use std::assert_matches;
+
 use berth_gateway::config::EntraSettings;
 use berth_gateway::{Config, Settings, StartError};
 use berth_sim::{apply, simulated};
@@ -31,7 +33,7 @@ async fn only_tokens_with_service_connect_can_send() {
         (bearer(STRANGER), "no policy"),
     ] {
         let error = connect_with(&test.gateway, &token).await.unwrap_err();
-        assert!(matches!(&error, ClientError::Unauthorized(text) if text.contains(reason)), "{error}");
+        assert_matches!(&error, ClientError::Unauthorized(text) if text.contains(reason));
     }
     let app = connect_with(&test.gateway, &bearer(SENDER)).await.unwrap();
     send(&app, "a-000000", "x").await.unwrap();
@@ -86,7 +88,7 @@ async fn busy_amqp_port_is_an_error_only_if_configured() {
     let config =
         |amqp_listen| Config::from_settings(Settings { amqp_listen, ..settings(&test.bed) }).unwrap();
     let error = Gateway::start(config(Some(busy.to_string()))).await.unwrap_err();
-    assert!(matches!(error, StartError::Listen { address, .. } if address == busy), "{error}");
+    assert_matches!(error, StartError::Listen { address, .. } if address == busy);
     let mut by_default = config(None);
     by_default.amqp_listen.as_mut().unwrap().address = busy;
     for config in [by_default, config(Some("off".to_owned()))] {

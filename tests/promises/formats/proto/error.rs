@@ -1,3 +1,4 @@
+use std::assert_matches;
 use std::time::Duration;
 
 use berth_core::migration::Phase;
@@ -367,7 +368,7 @@ fn foreign_or_malformed_details_decode_as_foreign() {
     let status = Status::with_error_details(Code::NotFound, "gone", details);
     assert_eq!(ApiError::from(status), ApiError::Foreign { code: Code::NotFound, message: text("gone") });
     let garbage = Status::with_details(Code::Internal, "x", bytes::Bytes::from_static(&[0xff; 40]));
-    assert!(matches!(ApiError::from(garbage), ApiError::Foreign { code: Code::Internal, .. }));
+    assert_matches!(ApiError::from(garbage), ApiError::Foreign { code: Code::Internal, .. });
 }
 
 #[test]

@@ -1,5 +1,7 @@
 //! The parameters `route` and `device_label`.
 
+use std::assert_matches;
+
 use berth_core::allocation::RequestedRoute;
 use berth_tests::strategies::ROUTES;
 
@@ -51,7 +53,7 @@ fn full_stamp_does_not_spill_over() {
     }
     let request = request_for("new", None);
     assert!(allocate(&model, &request).is_ok());
-    assert!(matches!(allocate(&model, &routed(request, ROUTES[0])), Err(AllocationError::RouteFull { .. })));
+    assert_matches!(allocate(&model, &routed(request, ROUTES[0])), Err(AllocationError::RouteFull { .. }));
 }
 
 #[test]

@@ -2,6 +2,8 @@
 
 mod abort_rules;
 
+use std::assert_matches;
+
 use berth_core::migration::{
     MemberOutcome, Members, Migration, MigrationSpec, Mode, NextStep, Phase, Population,
     ROLLBACK_WINDOW_SECONDS, Ramp, Selector, Target, WaveSize, device_digest, next_step,
@@ -176,10 +178,7 @@ fn wave_to_vacated_target_is_rejected() {
         bed.stage(Mode::CutOver, Ramp::default(), &["d1"], None);
         bed.set_state(2, state);
         let rejection = bed.act(START);
-        assert!(
-            matches!(rejection, Err(Rejection::Closed { state: actual, .. }) if actual == state),
-            "{rejection:?}"
-        );
+        assert_matches!(rejection, Err(Rejection::Closed { state: actual, .. }) if actual == state);
         // A blocked migration can be paused until an operator acts.
         bed.act(MigrationAction::Pause).unwrap();
         bed.set_state(2, PlaceState::Cordoned);
@@ -283,7 +282,7 @@ fn cancel_with_instructed_members_rolls_back() {
     assert_eq!(phase(&bed), Some(Phase::RollingBack));
     let finalize = || MigrationAction::Finalize { chunk: ChunkNo(0), leaves_stragglers: false };
     let rejection = bed.act_on_second(finalize()).expect_err("one member is still instructed");
-    assert!(matches!(rejection, Rejection::NotReturned { members: 1, .. }), "{rejection:?}");
+    assert_matches!(rejection, Rejection::NotReturned { members: 1, .. });
     let epoch = bed.checked.model.device(&device("d1")).unwrap().epoch;
     let members = vec![(device("d1"), epoch)];
     let update = MemberUpdate { event: MemberEvent::Uninstructed, evidence: EvidenceSource::Dps, members };
@@ -331,7 +330,7 @@ fn wave_release_records_actor_and_reason() {
     };
     let mut proposal = anonymous(Command::Migration(step));
     (proposal.actor, proposal.reason) = ("operator".to_owned(), "canary is healthy".to_owned());
-    assert!(matches!(bed.checked.step(&proposal, bed.now), StepResult::Accepted(_)));
+    assert_matches!(bed.checked.step(&proposal, bed.now), StepResult::Accepted(_));
     let last = bed.migration().history.values().last().unwrap();
     assert_eq!((last.phase, last.actor.as_str()), (Phase::Moving, "operator"));
     assert_eq!(last.reason, "wave 1 begins: canary is healthy");
@@ -374,7 +373,7 @@ fn handover_does_not_switch_route_to_vacated_target() {
     bed.act(FORCE_START).unwrap();
     bed.set_state(2, PlaceState::Draining);
     let complete = || MigrationAction::Complete { stragglers_max: 1 };
-    assert!(matches!(bed.act(complete()), Err(Rejection::Closed { .. })));
+    assert_matches!(bed.act(complete()), Err(Rejection::Closed { .. }));
     bed.set_state(2, PlaceState::Active);
     bed.act(complete()).unwrap();
 }
@@ -405,7 +404,7 @@ fn source_capacity_stays_reserved_for_rollback() {
     bed.act(FORCE_START).unwrap();
     bed.try_assign("n-1", 0, None).unwrap();
     bed.try_assign("n-2", 0, None).unwrap();
-    assert!(matches!(bed.try_assign("n-3", 0, None), Err(Rejection::Full { reserved: 3, .. })));
+    assert_matches!(bed.try_assign("n-3", 0, None), Err(Rejection::Full { reserved: 3, .. }));
     bed.act(MigrationAction::RollBack { at_once: false }).unwrap();
     let now = seats(&bed);
     assert_eq!((now.devices, now.reserved), (hard, 0));
@@ -486,7 +485,7 @@ fn report_does_not_undo_immediate_rollback() {
         now: bed.now,
     };
     let verdict = judge(topology, &case);
-    assert!(matches!(&verdict, Verdict::Drift(drift) if drift.class == DriftClass::Pending), "{verdict:?}");
+    assert_matches!(&verdict, Verdict::Drift(drift) if drift.class == DriftClass::Pending);
 }
 
 #[test]

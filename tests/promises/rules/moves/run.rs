@@ -1,5 +1,7 @@
 //! Runs migration commands and checks each step against the shadow model.
 
+use std::assert_matches;
+
 use berth_core::migration::{MigrationSpec, Mode, Population, Ramp, Selector, Target, WaveSize};
 use berth_core::{
     ChunkNo, Command, DeviceId, EvidenceSource, HubName, MemberEvent, MemberUpdate, MigrationAction,
@@ -22,7 +24,7 @@ impl MigrationRun {
         let (mut checked, shadow, now) = (CheckedModel::new(1_000), ShadowModel::default(), START_TIME);
         for command in [Command::Topology(small_world()), initial_devices()] {
             let step = checked.step(&anonymous(command), now);
-            assert!(matches!(step, StepResult::Accepted(_)), "setup failed: {step:?}");
+            assert_matches!(step, StepResult::Accepted(_), "setup failed: {step:?}");
         }
         Self { checked, shadow, now }
     }
@@ -84,7 +86,7 @@ impl MigrationRun {
             step_command(2, MigrationAction::Stage(chunk)),
         ] {
             let step = run.propose(command);
-            assert!(matches!(step, StepResult::Accepted(_)), "setup failed: {step:?}");
+            assert_matches!(step, StepResult::Accepted(_), "setup failed: {step:?}");
         }
         run
     }

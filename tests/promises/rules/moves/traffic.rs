@@ -2,6 +2,7 @@
 //!
 //! A [`TrafficModel`] runs one migration against fake endpoints, with random failures and leader crashes.
 
+use std::assert_matches;
 use std::collections::BTreeMap;
 
 use berth_core::migration::{
@@ -467,7 +468,7 @@ fn handover_switches_endpoints_on_completion() {
         "the step is retried"
     );
     sim.act(complete()).expect("a second `complete` abandons the failed step");
-    assert!(matches!(next_step(sim.migration(), sim.now, 0), NextStep::Traffic(TrafficDue::WaitUntil(_))));
+    assert_matches!(next_step(sim.migration(), sim.now, 0), NextStep::Traffic(TrafficDue::WaitUntil(_)));
     assert!(sim.act(MigrationAction::Finish).is_err(), "the DNS TTL has not elapsed");
     sim.handle(Event::Elapse(u64::from(TTL_SECONDS)));
     sim.act(MigrationAction::Finish).unwrap();
@@ -485,7 +486,7 @@ fn failed_cut_over() -> TrafficModel {
 fn abandoning_a_step_of_a_cut_over_checks_stragglers() {
     let mut sim = failed_cut_over();
     let refused = sim.act(MigrationAction::Complete { stragglers_max: 1 });
-    assert!(matches!(refused, Err(Rejection::Stragglers { stragglers: 2, .. })), "{refused:?}");
+    assert_matches!(refused, Err(Rejection::Stragglers { stragglers: 2, .. }));
     sim.act(MigrationAction::Complete { stragglers_max: 2 }).unwrap();
     sim.run_to_end();
     assert_eq!(sim.migration().head.phase, Phase::Completed);
@@ -498,7 +499,7 @@ fn cut_over_abandons_no_step_below_level_9() {
     let mut sim = failed_cut_over();
     sim.checked.model.feature_level = 8;
     let refused = sim.act(MigrationAction::Complete { stragglers_max: 2 });
-    assert!(matches!(refused, Err(Rejection::WrongPhase { .. })), "{refused:?}");
+    assert_matches!(refused, Err(Rejection::WrongPhase { .. }));
 }
 
 #[test]

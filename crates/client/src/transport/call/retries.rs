@@ -175,6 +175,8 @@ fn is_conclusive(failure: &AttemptError) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use tonic::Code;
 
     use super::*;
@@ -247,10 +249,7 @@ mod tests {
     fn call_backs_off_after_it_has_tried_each_node() {
         let mut retries = Retries::new(CallKind::Read, 10);
         let steps = [(); 4].map(|()| retries.after(attempt(Failure::Refused), CLUSTER));
-        assert!(
-            matches!(steps, [Next::OtherNode, Next::OtherNode, Next::BackOff, Next::OtherNode]),
-            "{steps:?}"
-        );
+        assert_matches!(steps, [Next::OtherNode, Next::OtherNode, Next::BackOff, Next::OtherNode]);
     }
 
     #[test]
@@ -258,6 +257,6 @@ mod tests {
         let mut retries = Retries::new(WRITE, 10);
         let hinted = ClusterFacts { has_hint: true, ..CLUSTER };
         let steps = [(); 5].map(|()| retries.after(attempt(Failure::Refused), hinted));
-        assert!(matches!(steps, [.., Next::FollowHint, Next::BackOff]), "{steps:?}");
+        assert_matches!(steps, [.., Next::FollowHint, Next::BackOff]);
     }
 }

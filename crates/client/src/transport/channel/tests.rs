@@ -1,6 +1,5 @@
 //! Calls through one name with several addresses.
 
-use std::convert::Infallible;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -55,7 +54,7 @@ struct ChannelNode {
 }
 
 impl ChannelNode {
-    async fn respond(self, request: http::Request<Body>) -> Result<http::Response<Body>, Infallible> {
+    async fn respond(self, request: http::Request<Body>) -> Result<http::Response<Body>, !> {
         let is_status = request.uri().path().ends_with("/Status");
         let body = request.into_body().collect().await.unwrap_or_default().to_bytes();
         let next = self.next.lock().take();

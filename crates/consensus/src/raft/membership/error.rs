@@ -156,6 +156,8 @@ pub(super) fn write_error(error: RaftError<BerthConfig, ClientWriteError<BerthCo
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use openraft::errors::Fatal;
     use tonic::{Code, Status};
 
@@ -196,8 +198,8 @@ mod tests {
     fn interrupted_change_has_unknown_outcome() {
         let not_leader = || MembershipError::NotLeader { leader: None };
         assert_eq!(change_error(not_leader(), true), not_leader());
-        assert!(matches!(change_error(not_leader(), false), MembershipError::Unknown(_)));
+        assert_matches!(change_error(not_leader(), false), MembershipError::Unknown(_));
         let stopped = write_error(RaftError::Fatal(Fatal::Stopped));
-        assert!(matches!(stopped, MembershipError::Unknown(_)), "{stopped}");
+        assert_matches!(stopped, MembershipError::Unknown(_));
     }
 }

@@ -1,5 +1,6 @@
 //! Failover, recovery and membership scenarios.
 
+use std::assert_matches;
 use std::time::{Duration, Instant};
 
 use berth_store::raft::log_id;
@@ -203,9 +204,9 @@ async fn node_joins_is_promoted_and_is_removed() {
     // A mismatched name or client address is rejected.
     let (addr, raft) = (cluster.storages[3].addr.clone(), &cluster.node(leader).raft);
     let error = raft.add_learner(&addr, "n5", "").await.unwrap_err();
-    assert!(matches!(error, MembershipError::NodeMismatch { field: "name", .. }), "{error}");
+    assert_matches!(error, MembershipError::NodeMismatch { field: "name", .. });
     let error = raft.add_learner(&addr, "n4", "elsewhere:1").await.unwrap_err();
-    assert!(matches!(error, MembershipError::NodeMismatch { field: "client address", .. }), "{error}");
+    assert_matches!(error, MembershipError::NodeMismatch { field: "client address", .. });
     assert_eq!(raft.add_learner(&addr, "n4", "n4.example:7000").await, Ok(id));
 
     // Another data directory cannot use the same name.
@@ -327,10 +328,7 @@ async fn wiped_node_cannot_reuse_its_id() {
         .unwrap();
     let node = cluster.storages[wiped].start(StartMode::Bootstrap(list), &cluster.faults).await.unwrap();
     let reason = tokio::time::timeout(WAIT_TIMEOUT, node.raft.wait_for_stop()).await.unwrap();
-    assert!(
-        matches!(reason, NodeStopReason::IdentityRejected(PeerRejection::ReceiverIncarnation { .. })),
-        "{reason:?}"
-    );
+    assert_matches!(reason, NodeStopReason::IdentityRejected(PeerRejection::ReceiverIncarnation { .. }));
     assert!(node.machine.state().applied.is_none(), "the node must apply nothing");
     node.crash().await;
     cluster.write("two").await;
@@ -391,9 +389,9 @@ async fn isolated_leader_rejects_writes_and_reads() {
     })
     .await;
     let read = old.raft.confirm_read().await.unwrap_err();
-    assert!(matches!(read, ReadError::NoQuorum(_) | ReadError::NoLeader), "{read:?}");
+    assert_matches!(read, ReadError::NoQuorum(_) | ReadError::NoLeader);
     let write = old.raft.propose(Bytes::from_static(b"lost")).await.unwrap_err();
-    assert!(matches!(write, WriteError::NoQuorum | WriteError::NotLeader { .. }), "{write:?}");
+    assert_matches!(write, WriteError::NoQuorum | WriteError::NotLeader { .. });
     cluster.faults.heal();
     until("the old leader steps down", || !old.raft.is_leader()).await;
     cluster.write("two").await;
@@ -447,7 +445,7 @@ async fn membership_change_requires_responsive_quorum() {
         (cluster.node(successor).raft.status().term, cluster.node(successor).raft.membership().clone());
 
     let error = membership.transfer(crashed_id).await.unwrap_err();
-    assert!(matches!(error, MembershipError::Unresponsive { id, .. } if id == crashed_id), "{error}");
+    assert_matches!(error, MembershipError::Unresponsive { id, .. } if id == crashed_id);
     let lost = MembershipError::QuorumLost { voters: 2, ready: 1 };
     assert_eq!(membership.remove(first_id).await, Err(lost), "the change could not be undone");
     assert_eq!(cluster.node(successor).raft.status().term, term, "no election took place");
@@ -463,7 +461,7 @@ async fn membership_change_requires_responsive_quorum() {
     })
     .await;
     let error = membership.promote(learner_id).await.unwrap_err();
-    assert!(matches!(error, MembershipError::Unresponsive { id, .. } if id == learner_id), "{error}");
+    assert_matches!(error, MembershipError::Unresponsive { id, .. } if id == learner_id);
 
     cluster.write("two").await;
     membership.remove(crashed_id).await.unwrap();

@@ -132,7 +132,7 @@ pub(super) async fn wait_idle(cluster: &Client, nodes: &LocalCluster) -> Result<
         for address in nodes.addresses() {
             applied.push(cluster.status_of(&address).await?.applied_index);
         }
-        let is_equal = applied.windows(2).all(|pair| pair[0] == pair[1]);
+        let is_equal = applied.array_windows().all(|[one, next]| one == next);
         if is_equal && before.as_ref() == Some(&applied) {
             return Ok(());
         }

@@ -56,8 +56,8 @@ impl Disconnects {
         problems.collect()
     }
 
-    /// Starts the task of each hub that may have markers. Never returns.
-    pub async fn release_abandoned(&self) {
+    /// Starts the task of each hub that may have markers.
+    pub async fn release_abandoned(&self) -> ! {
         let mut tasks = Tasks::new(self.term.raft.panics());
         let mut served = BTreeSet::new();
         // The restore epoch is the Unix time of the restore.

@@ -1,5 +1,6 @@
 //! Tests the limit on calls that wait for Azure, and their cancellation.
 
+use std::assert_matches;
 use std::future::pending;
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
@@ -185,7 +186,7 @@ async fn waiters_over_limit_are_rejected_with_retry_delay() {
     assert_eq!(status.code(), Code::ResourceExhausted, "{status:?}");
     let forwarded = pending_calls.reconciler.forward(read_through("new-1")).await.unwrap_err();
     for error in [ApiError::from(&status), forwarded] {
-        assert!(matches!(error, ApiError::Overloaded { limit: 2_048, .. }), "{error:?}");
+        assert_matches!(error, ApiError::Overloaded { limit: 2_048, .. });
         assert_eq!(error.retry_after(), Some(Duration::from_secs(1)));
     }
     assert_eq!(*bed.azure.0.borrow(), DEVICES.len(), "one query per device");

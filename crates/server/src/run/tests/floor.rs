@@ -1,5 +1,7 @@
 //! Upgrades of a cluster that is below the level floor.
 
+use std::assert_matches;
+
 use berth_core::LEVEL_FLOOR;
 use berth_store::machine::FIRST_LEVEL;
 
@@ -77,7 +79,7 @@ async fn outdated_member_keeps_serving_until_it_is_upgraded() {
     cluster.assign_at_leader(None, HUBS[0]).await;
     for consistency in [Consistency::Linearizable, Consistency::Local] {
         let error = cluster.mapping(0, consistency).await.unwrap_err();
-        assert!(matches!(&error, ApiError::NotServing { state } if state.contains("level 1,")), "{error}");
+        assert_matches!(&error, ApiError::NotServing { state } if state.contains("level 1,"));
     }
     assert_eq!(cluster.levels(), [FIRST_LEVEL; 3]);
 

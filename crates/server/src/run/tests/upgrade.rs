@@ -1,5 +1,7 @@
 //! Rolling upgrades and feature levels.
 
+use std::assert_matches;
+
 use berth_consensus::raft::{StartMode, feature_upgrade};
 use berth_core::LEVEL_FLOOR;
 use berth_store::machine::{FeatureLevels, OpenError};
@@ -54,10 +56,7 @@ async fn level_rises_after_last_upgrade_and_rejects_old_builds() {
     cluster.nodes.remove(0).shutdown().await;
     let Err(error) = cluster.start(0, OLD).await else { panic!("the old build started") };
     let levels = FeatureLevels { active: NEW, supported: OLD };
-    assert!(
-        matches!(&error, StartError::Machine(OpenError::UnsupportedLevel(too_old)) if too_old.0 == levels),
-        "{error}"
-    );
+    assert_matches!(&error, StartError::Machine(OpenError::UnsupportedLevel(too_old)) if too_old.0 == levels);
     #[expect(clippy::disallowed_methods, reason = "a test may block")]
     let dirs = std::fs::read_dir(cluster.dirs[0].path()).unwrap();
     let names: Vec<_> = dirs.map(|entry| entry.unwrap().file_name().into_string().unwrap()).collect();

@@ -3,6 +3,7 @@
 use super::keys::{ObjectKind, PartKey};
 use super::snapshots::copy_dir;
 use super::*;
+use std::assert_matches;
 use std::fs;
 
 /// Number of bit flips and truncations to try.
@@ -50,9 +51,7 @@ impl TwoGenerations {
         let opened = open(&dir, &self.options())?;
         let (source, meta) = (opened.source.clone(), opened.meta.clone());
         if opened.generation == 0 {
-            assert!(
-                matches!(&source, GenerationSource::FellBack { reason } if reason.contains("generation 2 was lost"))
-            );
+            assert_matches!(&source, GenerationSource::FellBack { reason } if reason.contains("generation 2 was lost"));
             return Err(DiskError::NoCheckpoint);
         }
         let (model, generation) = match &meta[..] {
@@ -150,10 +149,7 @@ fn damaged_newest_generation_falls_back_and_continues() {
         let fixture = TwoGenerations::new();
         corrupt_value(fixture.temp_dir.path(), fixture.second.1, manifest);
         let (mut node, source) = fixture.open(fixture.temp_dir.path()).unwrap();
-        assert!(
-            matches!(&source, GenerationSource::FellBack { reason } if reason.contains("generation 2")),
-            "{source:?}"
-        );
+        assert_matches!(&source, GenerationSource::FellBack { reason } if reason.contains("generation 2"));
         // Pages of the damaged generation must not reappear in a later one.
         let third = node.checkpoint(b"third");
         assert_eq!((third.generation, third.previous), (fixture.second.1 + 1, fixture.first.1));
@@ -171,10 +167,7 @@ fn two_damaged_generations_fail_open_until_quarantined() {
         corrupt_value(fixture.temp_dir.path(), *generation, true);
     }
     let error = fixture.open(fixture.temp_dir.path()).err().unwrap();
-    assert!(
-        matches!(&error, DiskError::Damaged { reason, .. } if reason.contains("generation 1")),
-        "{error}"
-    );
+    assert_matches!(&error, DiskError::Damaged { reason, .. } if reason.contains("generation 1"));
     let dir = Arc::new(DataDir::lock(fixture.temp_dir.path()).unwrap());
     assert!(open(&dir, &options()).is_err(), "must also fail without an expected generation");
     let quarantined = dir.quarantine().unwrap().dir.unwrap();
@@ -185,10 +178,7 @@ fn two_damaged_generations_fail_open_until_quarantined() {
     let newer = dir.quarantine().unwrap().dir.unwrap();
     assert!(newer.join("db").exists() && newer != quarantined && !quarantined.exists());
     let empty = open(&dir, &fixture.options()).unwrap().source;
-    assert!(
-        matches!(empty, GenerationSource::FellBack { reason } if reason.contains("was lost")),
-        "the loss must be reported"
-    );
+    assert_matches!(empty, GenerationSource::FellBack { reason } if reason.contains("was lost"), "the loss must be reported");
     drop(dir);
     let dir = Arc::new(DataDir::lock(fixture.temp_dir.path()).unwrap());
     assert_eq!(open(&dir, &options()).unwrap().source, GenerationSource::New);

@@ -17,6 +17,7 @@ use super::*;
 use crate::log::{LogStore, PurgeGate, Watermark};
 use crate::machine::{Machine, MachineOptions, OpenError};
 use crate::raft::log_id;
+use std::assert_matches;
 use std::fs;
 
 #[test]
@@ -95,13 +96,11 @@ fn r3_generation_older_than_expected_is_reported() {
     assert_eq!(node.checkpoint(b"").generation, 1);
     let (opened, dir, model) = node.reopen(&expecting(2));
     let opened = opened.unwrap();
-    assert!(
-        matches!(&opened.source, GenerationSource::FellBack { reason } if reason.contains("generation 2 was lost"))
-    );
+    assert_matches!(&opened.source, GenerationSource::FellBack { reason } if reason.contains("generation 2 was lost"));
     let mut node = DiskBed::from_opened(&dir, opened, model);
     assert_eq!(node.checkpoint(b"").generation, 3, "generation numbers are not reused");
     let (opened, ..) = node.reopen(&expecting(3));
-    assert!(matches!(opened.unwrap().source, GenerationSource::Newest));
+    assert_matches!(opened.unwrap().source, GenerationSource::Newest);
 }
 
 #[test]
@@ -116,7 +115,7 @@ fn r3_machine_checks_pages_against_watermark() {
     assert!(report.fell_back.is_some_and(|reason| reason.contains("generation 7 was lost")));
     log.record_checkpoint_blocking(Watermark { generation: 7, position: Some(log_id(1, 4)) }).unwrap();
     let lost = open().map(|_| ()).unwrap_err();
-    assert!(matches!(lost, OpenError::Lost { pages: None, log: None, recorded: 4 }), "{lost}");
+    assert_matches!(lost, OpenError::Lost { pages: None, log: None, recorded: 4 });
     assert!(lost.is_damage() && Machine::open_for_rebuild(&dir, &log, MachineOptions::default()).is_ok());
 }
 
@@ -157,9 +156,7 @@ fn r4_open_is_exclusive_and_removes_partial_files() {
     let temp_dir = TempDir::new().unwrap();
     let mut node = DiskBed::new(&temp_dir);
     let second = DataDir::lock(temp_dir.path());
-    assert!(
-        matches!(&second, Err(DiskError::InUse { dir }) if dir.ends_with(temp_dir.path().file_name().unwrap()))
-    );
+    assert_matches!(&second, Err(DiskError::InUse { dir }) if dir.ends_with(temp_dir.path().file_name().unwrap()));
     node.put_devices(0..10, 1);
     node.checkpoint(b"");
     let DiskBed { dir, checkpointer, pages, model } = node;
@@ -207,7 +204,7 @@ fn r7_missing_active_directory_loads_fallback() {
     drop(node);
     fs::remove_dir_all(temp_dir.path().join("pages-2")).unwrap();
     let opened = open(&dir, &expecting(2)).unwrap();
-    assert!(matches!(&opened.source, GenerationSource::FellBack { reason } if reason.contains("is missing")));
+    assert_matches!(&opened.source, GenerationSource::FellBack { reason } if reason.contains("is missing"));
     let mut node = DiskBed::from_opened(&dir, opened, fallback_model);
     let generation = node.checkpoint(b"").generation;
     assert_eq!(node.reopen(&expecting(generation)).0.unwrap().source, GenerationSource::Newest);
@@ -238,7 +235,7 @@ fn r7_large_change_rewrites_and_keeps_fallback() {
     let newest = dir.pages_dirs().unwrap().pop().unwrap();
     fs::write(newest.join("db"), b"nothing is left").unwrap();
     let opened = open(&dir, &expecting(4)).unwrap();
-    assert!(matches!(opened.source, GenerationSource::FellBack { .. }), "{:?}", opened.source);
+    assert_matches!(opened.source, GenerationSource::FellBack { .. });
     assert_eq!(opened.meta, [3]);
     assert!(!newest.exists() && temp_dir.path().join("quarantine-1").exists());
     let mut node = DiskBed::from_opened(&dir, opened, previous_model);
@@ -285,7 +282,7 @@ fn r7_power_failure_recovers_from_fallback() {
     drop((pages, checkpointer));
     fs::write(open_dir.join("db"), b"torn").unwrap();
     let opened = open(&dir, &expecting(5)).unwrap();
-    assert!(matches!(opened.source, GenerationSource::FellBack { .. }), "{:?}", opened.source);
+    assert_matches!(opened.source, GenerationSource::FellBack { .. });
     assert_eq!((opened.generation, &opened.meta[..]), (1, &b"one"[..]));
     DiskBed::from_opened(&dir, opened, first_model);
 }

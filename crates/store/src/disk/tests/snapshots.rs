@@ -1,6 +1,7 @@
 //! Tests sending and installing snapshots.
 
 use super::*;
+use std::assert_matches;
 use std::time::Duration;
 
 /// Far longer than any test takes.
@@ -94,7 +95,7 @@ fn readers_are_bounded_in_number_and_time() {
     node.put_devices(0..100, 1);
     node.checkpoint(b"");
     let mut expired = disk.snapshot(Duration::ZERO).unwrap();
-    assert!(matches!(expired.next_chunk(), Err(DiskError::SnapshotExpired { generation: 1 })));
+    assert_matches!(expired.next_chunk(), Err(DiskError::SnapshotExpired { generation: 1 }));
     let readers: Vec<_> = (0..SNAPSHOTS_MAX).map(|_| disk.snapshot(LONG_TIMEOUT).unwrap()).collect();
     assert!(matches!(disk.snapshot(LONG_TIMEOUT), Err(DiskError::TooManySnapshots)));
     drop(readers);
@@ -115,7 +116,7 @@ fn incomplete_or_corrupt_snapshot_is_rejected_and_removed() {
     let mut staging = StagingDir::create(&target.dir, 0).unwrap();
     let mut corrupted = first.clone();
     corrupted[100] ^= 1;
-    assert!(matches!(staging.write_chunk(&corrupted), Err(DiskError::Chunk(ChunkDamage::Checksum { .. }))));
+    assert_matches!(staging.write_chunk(&corrupted), Err(DiskError::Chunk(ChunkDamage::Checksum { .. })));
     staging.write_chunk(&first).unwrap();
     let missing = staging.finish(&reader.manifest().encode(), row_hash);
     assert!(matches!(missing, Err(DiskError::Unverified { .. })));

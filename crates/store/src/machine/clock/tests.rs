@@ -1,5 +1,7 @@
 //! Tests clock resets on the state machine.
 
+use std::assert_matches;
+
 use berth_core::migration::{MigrationSpec, Mode, Population, Ramp, Target, WaveSize};
 use berth_core::{
     Assign, ChunkNo, Command, EvidenceSource, HubName, HubPatch, MigrationAction, MigrationNo, MigrationStep,
@@ -78,7 +80,7 @@ fn future_request_id_neither_runs_twice_nor_expires_current_ids() {
     for time in TOMORROW + 1..TOMORROW + 20 {
         write(&mut machine, time, time).unwrap();
     }
-    assert!(matches!(write(&mut machine, TOMORROW, TOMORROW), Err(Rejection::RequestIdExpired { .. })));
+    assert_matches!(write(&mut machine, TOMORROW, TOMORROW), Err(Rejection::RequestIdExpired { .. }));
 }
 
 #[test]

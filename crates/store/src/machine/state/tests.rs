@@ -1,5 +1,7 @@
 //! Tests checkpoints during installs, outgoing snapshots and low disk space, and unsupported feature levels.
 
+use std::assert_matches;
+
 use futures_util::FutureExt;
 use openraft::RaftLogReader;
 use openraft::storage::{RaftLogStorage, RaftLogStorageExt};
@@ -130,7 +132,7 @@ async fn rejected_snapshot_keeps_old_pages() {
     let (mut meta, handle) = target.receive(&source);
     meta.last_log_id = Some(log_id(1, 8));
     let error = tokio::task::block_in_place(|| target.machine.adopt(&meta, &handle)).unwrap_err();
-    assert!(matches!(error, InstallError::PositionMismatch { .. }), "{error}");
+    assert_matches!(error, InstallError::PositionMismatch { .. });
     drop(target.machine);
     let (_, report) = Machine::open(&target.dir, &target.log, MachineOptions::default()).unwrap();
     assert_eq!(report.position, Some(log_id(1, 2)));

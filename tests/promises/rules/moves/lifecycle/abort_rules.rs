@@ -1,5 +1,7 @@
 //! Abort rules: which members count as failed or late, and what a resume resets.
 
+use std::assert_matches;
+
 use berth_core::migration::{
     AbortBreach, AbortRule, HISTORY_MAX, MigrationSpec, Mode, NextStep, Phase, Ramp, SHARE_PARTS, WaveSize,
 };
@@ -17,16 +19,18 @@ fn resume_resets_failure_count() {
     bed.act(FORCE_START).unwrap();
     assert!(!matches!(bed.next(), NextStep::Abort(..)));
     bed.assign("d1", 1, None);
-    assert!(
-        matches!(bed.next(), NextStep::Abort(MigrationAction::Pause, _)),
+    assert_matches!(
+        bed.next(),
+        NextStep::Abort(MigrationAction::Pause, _),
         "one of three is more than a quarter"
     );
     bed.act(MigrationAction::Pause).unwrap();
     bed.act(MigrationAction::Resume).unwrap();
     assert!(!matches!(bed.next(), NextStep::Abort(..)), "earlier failures must not count");
     bed.assign("d2", 1, None);
-    assert!(
-        matches!(bed.next(), NextStep::Abort(MigrationAction::Pause, _)),
+    assert_matches!(
+        bed.next(),
+        NextStep::Abort(MigrationAction::Pause, _),
         "a member failed after the resume"
     );
 }
@@ -45,7 +49,7 @@ fn only_failures_in_released_waves_count() {
     bed.assign("d3", 3, None);
     assert!(!matches!(bed.next(), NextStep::Abort(..)), "wave 0 has no failures");
     bed.assign("d1", 3, None);
-    assert!(matches!(bed.next(), NextStep::Abort(MigrationAction::Pause, _)), "all of wave 0 has failed");
+    assert_matches!(bed.next(), NextStep::Abort(MigrationAction::Pause, _), "all of wave 0 has failed");
     assert!(!bed.migration().is_ready_for_next_wave(), "no member has arrived");
     bed.act(MigrationAction::Pause).unwrap();
     bed.act(MigrationAction::Resume).unwrap();
@@ -86,7 +90,7 @@ fn settling_handover_can_be_paused() {
     bed.record(MemberEvent::Arrived, &["d0"]);
     bed.act(MigrationAction::Settle).unwrap();
     bed.now.0 += 80_000;
-    assert!(matches!(bed.next(), NextStep::Abort(MigrationAction::Pause, _)), "d2 is not instructed yet");
+    assert_matches!(bed.next(), NextStep::Abort(MigrationAction::Pause, _), "d2 is not instructed yet");
     bed.act(MigrationAction::Pause).unwrap();
     bed.act(MigrationAction::Resume).unwrap();
     assert_eq!(bed.next(), NextStep::Propose(MigrationAction::Settle));
@@ -174,7 +178,7 @@ fn remarks_do_not_evict_resume_time() {
     bed.now = Timestamp(instructed_at.0 + 3_700_000);
     assert!(!matches!(bed.next(), NextStep::Abort(..)), "resumed only 700 s ago");
     bed.now = Timestamp(resumed.0 + 3_700_000);
-    assert!(matches!(bed.next(), NextStep::Abort(..)));
+    assert_matches!(bed.next(), NextStep::Abort(..));
 }
 
 #[test]
@@ -192,5 +196,5 @@ fn remark_does_not_restart_time_limit() {
     bed.now = Timestamp(instructed_at.0 + 9_000);
     assert!(!matches!(bed.next(), NextStep::Abort(..)));
     bed.now = Timestamp(instructed_at.0 + 10_000);
-    assert!(matches!(bed.next(), NextStep::Abort(..)), "the remark must not delay the abort");
+    assert_matches!(bed.next(), NextStep::Abort(..), "the remark must not delay the abort");
 }
