@@ -6,6 +6,7 @@
 use std::cell::RefCell;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::pin::Pin;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::task::Waker;
@@ -41,6 +42,11 @@ macro_rules! simulated {
 
 /// Runs `test` as the only process of a machine at 127.0.0.1. It may use `spawn_local`.
 pub fn run<T>(test: impl Future<Output = T>) -> T {
+    // Without the box, each of a thousand tests would compile its own copy of tokio's scheduler.
+    run_boxed(Box::pin(test))
+}
+
+fn run_boxed<T>(test: Pin<Box<dyn Future<Output = T> + '_>>) -> T {
     let network = Arc::new(Mutex::new(Network::new(SEED)));
     network.lock().jitter = Duration::ZERO;
     let runtime = paused_runtime(SEED);
