@@ -1,4 +1,4 @@
-//! Follows a disabling or an enabling that a caller has just made at the mapped hub.
+//! Follows a disabling or an enabling that a caller has just made.
 //!
 //! A full check would need DPS and a read of the registry. A bulk call would then spend the registry's small quota for
 //! minutes, and an enabled device would be "not found" meanwhile. One twin read needs neither.
@@ -27,6 +27,11 @@ impl Verifier {
         let query = self.ids.device_query(VerifyTrigger::Poll, device, mapping.epoch).ok()?;
         let hub = query.snapshot.topology().hub(mapping.hub?)?;
         let fact = self.term.azure.twin_fact(hub, device, Priority::Urgent).await.ok()?;
+        // After a cut-over's switch, the app has disabled the identity at the source, which an ordinary check takes for
+        // enabled. The move would then go on, and DPS could enable the device at the target.
+        if fact.status().is_none() && !is_confirmed {
+            return Some(self.verify_now(VerifyTrigger::Revocation, device, mapping.epoch).await);
+        }
         if fact.status()? == mapping.status {
             return Some(Verification::new(Finding::Confirmed, 0));
         }
