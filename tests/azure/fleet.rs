@@ -23,6 +23,7 @@ mod refusals;
 pub mod risks;
 mod siblings;
 mod steps;
+mod unexcused;
 mod without_dps;
 pub mod world;
 mod writes;

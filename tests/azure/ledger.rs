@@ -16,7 +16,7 @@ use berth_emulator::{DeviceAtHub, MessageEvent, RunningEmulator};
 use parking_lot::Mutex;
 
 use self::apps::{Outcome, Payload, Way, Write};
-pub use self::departures::Departure;
+pub use self::departures::{Departure, Trip};
 use self::exemptions::Exemption;
 pub use self::exemptions::{Event, Moment, Stray};
 

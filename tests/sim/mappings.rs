@@ -46,6 +46,11 @@ impl Mappings {
         self.observed_at = now;
     }
 
+    /// Returns each change of a device's hub in DPS, as its old hub and its new one.
+    pub fn trips(&self, device: Device) -> Vec<[Hub; 2]> {
+        self.journeys[&device].array_windows().map(|[(from, _), (to, _)]| [*from, *to]).collect()
+    }
+
     /// Notes a command that the operator has sent at the time `started`.
     pub fn accept(&mut self, kind: Kind, migration: &v1::Migration, started: Duration) {
         let [source, target] = hubs_of(migration).map(|name| hub_number(&name).unwrap());

@@ -4,8 +4,10 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use berth_client::{Client, Options, Resolver, ResolverOptions, v1};
+use berth_core::risk::RiskKind;
 use berth_host::random_range;
 use berth_server::run::Node;
+use berth_store::machine::Snapshot;
 use berth_tests::azure::Azure;
 use berth_tests::load::{device_id, hub_name};
 use berth_tests::process::admin_channel;
@@ -16,11 +18,11 @@ use tonic::transport::{Channel, Endpoint};
 use super::apps::{HUBS, PROMPT};
 use super::case::{Kind, Step, Trait};
 use super::cluster::{APPS, AZURE, Sim, endpoint};
-use super::devices::{ASLEEP, FLEET_HUBS, WITH_DPS, device_number};
+use super::devices::{ASLEEP, AWAKE, FLEET_HUBS, WITH_DPS, device_number};
 use super::record::Invariant;
 use crate::ledger::apps::{Outcome, Payload, Way, Write};
 use crate::ledger::hubs::Hubs;
-use crate::ledger::{Departure, Event, Ledger, Moment, Tally, counts_losses, home};
+use crate::ledger::{Departure, Event, Ledger, Moment, Tally, Trip, counts_losses, home};
 
 const PAUSE_MS_MAX: u64 = 300;
 const RESTORATION_MAX: Duration = Duration::from_secs(60);
@@ -42,13 +44,10 @@ impl Writer {
         self.ledger.record((&id, way, payload), || self.observe(&id), |write| self.send(write)).await;
     }
 
-    /// Reads the newest replica.
     fn observe(&self, id: &str) -> Moment {
-        let nodes = self.nodes.lock().each_ref().map(Weak::upgrade);
-        let snapshots = nodes.iter().flatten().map(|node| node.directory().newest());
-        let newest = snapshots.max_by_key(|snapshot| snapshot.revision());
-        let mut moment =
-            newest.map(|snapshot| Moment::observe(self.azure.running(), &snapshot, id)).unwrap_or_default();
+        let mut moment = newest(&self.nodes)
+            .map(|snapshot| Moment::observe(self.azure.running(), &snapshot, id))
+            .unwrap_or_default();
         // An evacuation deletes the record of a sleeper, which still uses its first hub.
         if device_number(id).is_some_and(|number| ASLEEP.contains(&number)) {
             moment.home.get_or_insert(hub_name(FLEET_HUBS.start));
@@ -63,6 +62,13 @@ impl Writer {
         let follow = write.follow(self.channels[random_range(0..3)].clone(), &self.hubs, counts_losses());
         timeout(PROMPT, follow).await.unwrap_or(Outcome::Failed)
     }
+}
+
+/// Reads the newest replica.
+fn newest(nodes: &Mutex<[Weak<Node>; 3]>) -> Option<Snapshot> {
+    let nodes = nodes.lock().each_ref().map(Weak::upgrade);
+    let snapshots = nodes.iter().flatten().map(|node| node.directory().newest());
+    snapshots.max_by_key(|snapshot| snapshot.revision())
 }
 
 impl Sim {
@@ -100,21 +106,33 @@ impl Sim {
         }
     }
 
-    /// The devices register by themselves, so a departure excuses the queues of the whole case.
-    pub fn check_writes(&mut self, steps: &[Step], migrations: &[v1::Migration]) {
-        let departures = steps.iter().filter_map(|step| match step.kind {
-            Kind::Evacuate | Kind::LoseHub => Some(Departure::Evacuation),
-            Kind::RollBack if step.object == 1 => Some(Departure::UrgentRollback),
-            _ => None,
-        });
-        let mut departures = Vec::from_iter(departures);
-        departures.extend(self.group_to_point().map(|_| Departure::PointedGroup));
-        let mut accepted = migrations.iter().flat_map(|migration| &migration.spec.as_ref().unwrap().accept);
-        if accepted.any(|kind| kind == "QUEUED_MESSAGES" || kind == "NOT_CHECKED") {
-            departures.push(Departure::Accepted);
+    /// Notes each trip that the operator has consented to, or that a pointed group has caused.
+    fn note_departures(&mut self, migrations: &[v1::Migration]) {
+        let members = Vec::from_iter(migrations.iter().map(|migration| self.members(migration)));
+        let snapshot = newest(&self.nodes).unwrap();
+        for number in WITH_DPS {
+            let device = device_id(number);
+            let is_pointed = AWAKE.contains(&number) && self.group_to_point().is_some();
+            let trips = self.record.lock().mappings.trips(number);
+            for [hub, to] in trips.into_iter().map(|hubs| hubs.map(hub_name)) {
+                // The operator accepts risks only after the last outage, so no read of a member fails after that.
+                let trip = Trip { device: &device, to: &to, last_outage: None };
+                let consent = snapshot.migrations().iter().zip(&members).find_map(|(migration, members)| {
+                    let member = members.iter().find(|member| member.device_id == device)?;
+                    let is_sent = member.to == to || (member.from == to && migration.head.phase.is_undone());
+                    Departure::with_consent(migration, &trip, member.to == to, RiskKind::QueuedMessages)
+                        .filter(|_| is_sent)
+                });
+                if let Some(reason) = consent.or(is_pointed.then_some(Departure::PointedGroup)) {
+                    self.ledger.note(&Event::Left { device: device.clone(), hub, reason });
+                }
+            }
         }
-        for departure in departures {
-            self.ledger.note(&Event::Left(None, departure));
+    }
+
+    pub fn check_writes(&mut self, steps: &[Step], migrations: &[v1::Migration]) {
+        if self.has(Trait::Writes) {
+            self.note_departures(migrations);
         }
         let mut tally = self.judge_writes();
         // A sleeper can get a write at a hub that has returned, and then register at another. Its twin follows later.

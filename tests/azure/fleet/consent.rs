@@ -30,7 +30,7 @@ impl Fleet {
     }
 
     /// Starts an automatic move of the first hub over gRPC, which reads no sample.
-    async fn move_unplanned(&self, mode: v1::MigrationMode) {
+    pub async fn move_unplanned(&self, mode: v1::MigrationMode) {
         let selector = v1::DeviceSelector { hub: A.to_owned(), ..Default::default() };
         let spec = v1::MigrationSpec {
             mode: mode.into(),

@@ -296,7 +296,7 @@ impl Fleet {
         self.devices[index].hub.is_some() || self.stored(self.devices[index]).await.is_some()
     }
 
-    async fn is_enrollment_enabled(&self, device: Device) -> bool {
+    pub async fn is_enrollment_enabled(&self, device: Device) -> bool {
         let enrollment = self.dps(device).enrollment(&RegistrationId::new(device.id).unwrap()).await;
         !enrollment
             .is_ok_and(|enrollment| enrollment.provisioning_status == Some(ProvisioningStatus::Disabled))

@@ -70,13 +70,17 @@ enum Exemption {
     GuessedScope,
     /// The device has no DPS, and its hub does not show its connection yet. No reading shows that it has moved there.
     UnshownMove,
+    /// The operator has revoked the device, and DPS still refuses it. An identity that someone enables reinstates nothing.
+    StillRevoked,
 }
 
 fn exemptions(invariant: Invariant) -> &'static [Exemption] {
     use Exemption as E;
     match invariant {
         Invariant::LookupsAreRight => &[E::Listed, E::CountedStraggler],
-        Invariant::LookupsFollowMoves => &[E::Astray, E::Retired, E::CountedMember, E::CountedStraggler],
+        Invariant::LookupsFollowMoves => {
+            &[E::Astray, E::Retired, E::CountedMember, E::CountedStraggler, E::StillRevoked]
+        }
         Invariant::OutcomesAreTrue => &[E::Astray, E::CountedStraggler],
         Invariant::CallsSucceed => &[E::Listed, E::CountedMember, E::CountedStraggler],
         Invariant::LiveDevicesAreNotDenied => {
@@ -86,7 +90,7 @@ fn exemptions(invariant: Invariant) -> &'static [Exemption] {
             &[E::Troubled, E::Awaited, E::JustAssigned, E::AtOfflineHub, E::Disputed]
         }
         Invariant::ResolutionsWork => &[E::OnlyOldRecord, E::UnshownMove],
-        Invariant::SecondIdentitiesAreSpare => &[E::UnshownMove],
+        Invariant::SecondIdentitiesAreSpare => &[E::UnshownMove, E::StillRevoked],
         Invariant::RetiredDevicesHaveNoHub => &[E::Astray, E::Expected, E::Unmapped],
         Invariant::OldRecordsTakeNothing => &[E::Astray, E::GuessedScope],
         Invariant::RevocationsShow => &[E::Ambiguous, E::AwaitsAdoption],
@@ -159,6 +163,7 @@ impl Fleet {
             }
             Exemption::GuessedScope => device.was_imported && device.has_lost_record,
             Exemption::UnshownMove => self.has_unshown_move(device),
+            Exemption::StillRevoked => device.may_be_blocked && !self.is_enrollment_enabled(device).await,
             Exemption::JustAssigned => mapping.is_some_and(|mapping| {
                 let age_ms = (self.bed.clock.now().micros() / 1_000).saturating_sub(mapping.evidence.at.0);
                 mapping.evidence.source == berth_core::EvidenceSource::Operator
@@ -211,7 +216,8 @@ impl Fleet {
 
     /// Berth caches a failure for five seconds.
     fn is_troubled(&self) -> bool {
-        let has_just_recovered = self.bed.clock.now().since(self.hub_returned_at).as_secs() < 5;
+        let has_just_recovered =
+            self.hubs_returned_at.values().any(|at| self.bed.clock.now().since(*at).as_secs() < 5);
         !self.hubs_down.is_empty()
             || has_just_recovered
             || self.may_dps_fail
@@ -230,6 +236,7 @@ impl Fleet {
                     && mapping.scope == device.scope();
                 if is_right {
                     self.devices[index].is_astray = false;
+                    self.devices[index].chosen_hub = None;
                     let migrations = self.migrations().await;
                     self.astray_in
                         .extend(migrations.into_iter().map(|migration| (migration.name, device.id)));

@@ -1,12 +1,14 @@
 //! Gives the operator's consent, and checks that a move loses nothing else.
 
+use berth_core::Timestamp;
 use berth_core::risk::RiskKind;
+use berth_emulator::Clock as _;
 use berth_store::machine::Snapshot;
 
 use super::case::{DEVICES, Trait};
 use super::checks::Invariant;
 use super::world::{Device, Fleet};
-use crate::ledger::{Departure, Event};
+use crate::ledger::{Departure, Event, Trip};
 
 const TWIN_WARNINGS: [&str; 5] = [
     "will not carry twins",
@@ -15,7 +17,7 @@ const TWIN_WARNINGS: [&str; 5] = [
     "without their twins",
     "for lost twins",
 ];
-const TWIN_KINDS: [&str; 3] = ["TWIN_NOT_CARRIED", "TWIN_OVERWRITTEN", "NOT_CHECKED"];
+const TWIN_KINDS: [&str; 2] = ["TWIN_NOT_CARRIED", "TWIN_OVERWRITTEN"];
 
 impl Fleet {
     /// Runs a command. Unless the operator is cautious, it accepts the risks for which that command is refused.
@@ -60,24 +62,43 @@ impl Fleet {
 
     /// Judges a device with an identity that has just registered at `hub`. `snapshot` precedes that registration.
     pub fn check_departure(&mut self, snapshot: &Snapshot, device: Device, hub: &str) {
-        if device.hub == Some(hub) {
+        let origin = device.hub.unwrap();
+        let left = |reason| Event::Left { device: device.id.to_owned(), hub: origin.to_owned(), reason };
+        if origin == hub {
             if self.has(Trait::Resets) {
-                self.ledger.note(&Event::Left(Some(device.id), Departure::Reset));
+                self.ledger.note(&left(Departure::Reset));
             }
             return;
         }
+        let trip = Trip {
+            device: device.id,
+            to: hub,
+            last_outage: self.last_outage(origin).max(self.last_outage(hub)),
+        };
         let excuse = |loss| match device.redirected_to {
             _ if device.is_in_group && self.group_hub.is_some() => Some(Departure::PointedGroup),
             Some(chosen) if chosen == hub => Some(Departure::Unannounced),
             _ if device.is_astray => Some(Departure::Unannounced),
-            _ => Departure::find(snapshot, device.id, hub, loss),
+            _ => Departure::find(snapshot, &trip, loss),
         };
-        let is_reset_excused = excuse(RiskKind::TwinNotCarried).is_some();
-        if let Some(departure) = excuse(RiskKind::QueuedMessages) {
-            self.ledger.note(&Event::Left(Some(device.id), departure));
+        let twin_excuse = excuse(RiskKind::TwinNotCarried);
+        if let Some(reason) = excuse(RiskKind::QueuedMessages) {
+            self.ledger.note(&left(reason));
         }
-        if self.has(Trait::Resets) && !is_reset_excused {
+        for moved in self.devices.iter_mut().filter(|moved| moved.id == device.id) {
+            moved.may_lose_twin |= twin_excuse == Some(Departure::Unread);
+        }
+        if self.has(Trait::Resets) && twin_excuse.is_none() {
             self.violate(Invariant::ResetsAreAccepted, format!("a move has reset the twin of {}", device.id));
         }
+    }
+
+    fn last_outage(&self, hub: &str) -> Option<Timestamp> {
+        let end = if self.hubs_down.contains(hub) {
+            self.bed.clock.now()
+        } else {
+            *self.hubs_returned_at.get(hub)?
+        };
+        Some(Timestamp(end.micros() / 1_000))
     }
 }

@@ -436,7 +436,7 @@ impl Fleet {
             self.hubs_down.insert(hub);
         } else {
             self.hubs_down.remove(hub);
-            self.hub_returned_at = self.bed.clock.now();
+            self.hubs_returned_at.insert(hub, self.bed.clock.now());
         }
         self.connect_all().await;
         Some(())

@@ -1,6 +1,6 @@
 //! The fleet of one case: its devices, the operator's terminal, the app and the passing of time.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::time::Duration;
 
@@ -55,7 +55,7 @@ pub struct Fleet {
     /// The last mapping of each device that has neither its identity nor a record.
     pub absent_mappings: [Option<berth_core::Mapping>; DEVICES],
     pub hubs_down: BTreeSet<&'static str>,
-    pub hub_returned_at: Time,
+    pub hubs_returned_at: BTreeMap<&'static str, Time>,
     pub may_dps_fail: bool,
     /// The revision of the operator's last change of devices.
     pub undoable: Option<u64>,
@@ -84,6 +84,8 @@ pub struct Device {
     pub may_lose_twin: bool,
     /// The device or its mapping has changed without a migration, so only a report or a sweep can find it.
     pub is_astray: bool,
+    /// The hub to which the operator has assigned it, or at which they have forgotten it. This ends once its lookup is right.
+    pub chosen_hub: Option<&'static str>,
     /// It has no identity, and registers only after it has left its box.
     pub is_boxed: bool,
     /// Its enrollment was deleted, so it cannot register.
@@ -169,7 +171,7 @@ impl Fleet {
                 ..Device::default()
             }),
             hubs_down: BTreeSet::new(),
-            hub_returned_at: Time::NEVER,
+            hubs_returned_at: BTreeMap::new(),
             may_dps_fail: false,
             gateway: None,
             undoable: None,
@@ -518,8 +520,13 @@ impl Fleet {
         if output.contains("internal error") {
             self.violate(Invariant::NothingFails, &output);
         }
-        for device in &mut self.devices {
-            device.is_astray |= code == 0 && forgotten.iter().any(|id| id == device.id);
+        for (index, device) in self.devices.into_iter().enumerate() {
+            let is_assigned = line.starts_with(&format!("device assign {} ", device.id));
+            if code == 0 && (is_assigned || forgotten.iter().any(|id| id == device.id)) {
+                let mapped = self.stored(device).await.unwrap_or_default().hub;
+                self.devices[index].chosen_hub = HUBS.into_iter().find(|hub| *hub == mapped);
+                self.devices[index].is_astray = true;
+            }
         }
         let advised = required_command(&output).and_then(|command| command.split("--iot-hubs ").nth(1));
         if let Some(hub) = advised.and_then(|rest| HUBS.into_iter().find(|hub| rest.starts_with(hub))) {

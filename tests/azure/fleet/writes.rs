@@ -54,6 +54,7 @@ impl Fleet {
             let mut moment = Moment::observe(&self.bed.azure, &self.bed.node.directory().newest(), device.id);
             (moment.home, moment.stray) = (device.hub.map(str::to_owned), stray);
             (moment.resets_twin, moment.is_enforced) = (self.has(Trait::Resets), self.has(Trait::Enforces));
+            moment.chosen_hub = device.chosen_hub;
             // Nobody maps that device to a copy.
             (moment.is_set_by_operator, moment.is_enforced) =
                 (moment.is_set_by_operator && !is_pump, moment.is_enforced && !is_pump);

@@ -15,15 +15,16 @@ pub enum Exemption {
     Deleted,
     /// Opt-in: the write was in the device's twin, which its reprovisioning policy resets.
     ResetPolicy,
-    /// Opt-in: an operator or the rule `enforce` has mapped the device to a copy.
+    /// Opt-in: an operator or the rule `enforce` has mapped the device to a copy, or has forgotten a straggler there.
     ChosenCopy,
-    /// Opt-in: the mapping has no DPS, and a migration has moved it.
+    /// Opt-in: a migration moves a mapping without DPS. The write went to the move's other hub, or preceded the arrival.
     MoveWithoutDps,
     /// Opt-in: the operator has completed an evacuation from a lost source, and the write went to its target.
     CompletedEvacuation,
     /// Opt-in: the message was queued for a device that the operator had left behind as a straggler.
     Straggler,
-    /// Inherent: the write was at the device's hub, which was then evacuated as lost.
+    /// Inherent: the message was at the device's hub, which was then evacuated as lost. Every test brings that hub back,
+    /// so Berth must restore its twins.
     LostHub,
     /// Inherent: the write was at the device's hub, and another tool then took the device to another DPS instance.
     OtherTool,
@@ -33,6 +34,8 @@ pub enum Exemption {
     LateConnected,
     /// The message was looked up before its device was instructed, and was still on its way then.
     InFlight,
+    /// Inherent: the device was connected when the message was sent, and had left when the hub acknowledged it.
+    Overtaken,
     /// The device left its queue behind in a [`Departure`]. A rollback's source does not count.
     Departed,
 }
@@ -43,8 +46,7 @@ pub enum Event {
     HubLost(String),
     IdentityDeleted(&'static str),
     ScopeChanged(&'static str),
-    /// Without an ID, any device may have left.
-    Left(Option<&'static str>, Departure),
+    Left { device: String, hub: String, reason: Departure },
 }
 
 /// Whether a device or its mapping has changed without a migration.
@@ -65,6 +67,7 @@ pub struct Moment {
     pub stray: Stray,
     pub resets_twin: bool,
     pub is_enforced: bool,
+    connected_to: Option<String>,
     /// The hubs that show a connection which has ended.
     late_hubs: Vec<String>,
     /// The source of the rollback that has redirected the device, while lookups name that source.
@@ -72,17 +75,23 @@ pub struct Moment {
     /// The mapped hub, if a completed evacuation from a lost source has the device.
     standby: Option<String>,
     pub is_set_by_operator: bool,
+    /// The operator's choice, which may have outlasted a migration.
+    pub chosen_hub: Option<&'static str>,
     is_marked: bool,
     is_instructed: bool,
     is_straggler: bool,
-    is_moved_without_dps: bool,
+    /// Both hubs of a member without DPS, until it has arrived.
+    pending_hubs: Vec<String>,
+    /// The hub to which a migration has mapped a device without DPS.
+    switched_to: Option<String>,
 }
 
 impl Moment {
     pub fn observe(azure: &RunningEmulator, snapshot: &Snapshot, device: &str) -> Self {
         let late_hubs = azure.device(device).into_iter().filter(|at| at.shows_connected && !at.is_connected);
         let late_hubs = late_hubs.map(|at| at.hub).collect();
-        let moment = Self { home: super::home(azure, device), late_hubs, ..Self::default() };
+        let connected_to = azure.device(device).into_iter().find(|at| at.is_connected).map(|at| at.hub);
+        let moment = Self { home: super::home(azure, device), connected_to, late_hubs, ..Self::default() };
         let Some(mapping) = snapshot.device(&device.parse().unwrap()).unwrap() else { return moment };
         let name = |hub: HubNo| snapshot.topology().hub(hub).map(|hub| hub.name.to_string());
         let returning = mapping.member.filter(|member| {
@@ -96,6 +105,7 @@ impl Moment {
                 && matches!(migration.head.phase, Phase::Completing | Phase::Completed)
         });
         let is_migrated = mapping.member.is_some() || mapping.origin == berth_core::Origin::Migrated;
+        let pending = mapping.member.filter(|member| !member.is_settled && mapping.scope.is_none());
         Self {
             rollback_source: returning
                 .filter(|member| !member.is_settled)
@@ -105,7 +115,12 @@ impl Moment {
             is_instructed: mapping.member.is_some_and(|member| member.is_instructed),
             is_straggler: is_straggler(snapshot, device, &mapping),
             is_marked: mapping.standing_mark().is_some(),
-            is_moved_without_dps: mapping.scope.is_none() && is_migrated,
+            pending_hubs: pending
+                .iter()
+                .flat_map(|member| [member.source, member.target])
+                .flat_map(name)
+                .collect(),
+            switched_to: mapping.hub.filter(|_| mapping.scope.is_none() && is_migrated).and_then(name),
             ..moment
         }
     }
@@ -123,7 +138,7 @@ fn is_straggler(snapshot: &Snapshot, device: &str, mapping: &Mapping) -> bool {
 }
 
 impl Exemption {
-    const ALL: [Self; 12] = [
+    const ALL: [Self; 13] = [
         Self::Deleted,
         Self::ResetPolicy,
         Self::ChosenCopy,
@@ -135,6 +150,7 @@ impl Exemption {
         Self::UnfoundLeftover,
         Self::LateConnected,
         Self::InFlight,
+        Self::Overtaken,
         Self::Departed,
     ];
 
@@ -155,11 +171,20 @@ impl Exemption {
                 has_event(&|event| matches!(event, Event::IdentityDeleted(id) if *id == write.device))
             }
             Self::ResetPolicy => is_home && moment.resets_twin && write.payload == Payload::Twin,
-            Self::ChosenCopy => is_misled && (moment.is_set_by_operator || moment.is_enforced),
-            Self::MoveWithoutDps => moment.is_moved_without_dps,
+            Self::ChosenCopy => {
+                is_misled
+                    && (moment.is_set_by_operator || moment.is_enforced || moment.chosen_hub == Some(hub))
+            }
+            Self::MoveWithoutDps => {
+                moment.pending_hubs.iter().any(|pending| pending == hub)
+                    || (moment.switched_to.as_deref() == Some(hub) && !is_home)
+            }
             Self::CompletedEvacuation => moment.standby.as_deref() == Some(hub) && !is_home,
             Self::Straggler => is_home && moment.is_straggler && write.payload == Payload::Message,
-            Self::LostHub => has_event(&|event| matches!(event, Event::HubLost(lost) if lost == hub)),
+            Self::LostHub => {
+                write.payload == Payload::Message
+                    && has_event(&|event| matches!(event, Event::HubLost(lost) if lost == hub))
+            }
             Self::OtherTool => {
                 has_event(&|event| matches!(event, Event::ScopeChanged(id) if *id == write.device))
             }
@@ -174,9 +199,13 @@ impl Exemption {
                     && moment.is_instructed
                     && !moments[0].is_instructed
             }
+            Self::Overtaken => {
+                let is_connected = |moment: &Moment| moment.connected_to.as_deref() == Some(hub);
+                write.payload == Payload::Message && is_connected(&moments[0]) && !is_connected(moment)
+            }
             Self::Departed => {
                 let has_left = has_event(
-                    &|event| matches!(event, Event::Left(id, _) if id.is_none_or(|id| id == write.device)),
+                    &|event| matches!(event, Event::Left { device, hub: left, .. } if *device == write.device && left == hub),
                 );
                 has_left && !is_rollback_source && write.payload == Payload::Message
             }

@@ -13,7 +13,7 @@ use futures_util::future::join_all;
 use serde_json::json;
 
 use super::apps::{Apps, Payload, WAYS, Way};
-use super::{Departure, Event, Ledger, Moment, Tally, home};
+use super::{Event, Ledger, Moment, Tally, home};
 use crate::bed::helpers::{A, B, units};
 use crate::bed::{AzureBed, realistic_emulator};
 
@@ -59,7 +59,6 @@ impl Outage {
             .within(240, async || test.bed.first_migration().await.phase() == MigrationPhase::RolledBack)
             .await;
 
-        test.ledger.note(&Event::Left(None, Departure::Evacuation));
         let tally = test.ledger.judge(&test.bed.azure, |device| home(&test.bed.azure, device));
         let calls = |from: [u64; 2], to: [u64; 2]| {
             format!("{} twin reads and {} DPS calls", to[0] - from[0], to[1] - from[1])
