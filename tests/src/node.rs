@@ -15,7 +15,9 @@ use berth_proto::v1::topology_service_client::TopologyServiceClient;
 use berth_server::config::{Config, Settings};
 use berth_server::health::Readiness;
 use berth_server::run::{Dependencies, Node, StartError};
+use berth_store::disk::DiskError;
 use berth_store::log::LogError;
+use berth_store::machine::OpenError;
 use futures_util::future::{BoxFuture, join_all};
 use tempfile::TempDir;
 use tokio::runtime::Runtime;
@@ -60,14 +62,16 @@ impl NodeBuilder {
             }
             let config = || Config::from_settings(settings.clone()).unwrap();
             let mut check = FinalCheck::begin();
-            // A node that was halted in this process can still have a thread that holds its log.
+            // A node that was halted in this process can still have a thread that holds its log. On a busy machine, sled
+            // also needs longer to release the pages than a node waits for them.
             let started = eventually(|| async {
                 match Node::start(config(), self.dependencies.clone()).await {
                     Err(StartError::Log(LogError::Locked { .. })) => None,
+                    Err(StartError::Machine(OpenError::Disk(DiskError::InUse { .. }))) => None,
                     result => Some(result),
                 }
             });
-            let node = started.await.expect("the log stays locked").unwrap();
+            let node = started.await.expect("the data stays locked").unwrap();
             check.include(node.raft()).await;
             let running = RunningNode { node: Some(node), check, builder: self };
             running.wait_until_ready().await;
