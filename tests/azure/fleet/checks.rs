@@ -154,7 +154,9 @@ impl Fleet {
                 let hub = drift.theirs.as_ref().unwrap().hub.as_str();
                 let is_in_use = device.hub == Some(hub)
                     && !self.is_exempt(Invariant::SecondIdentitiesAreSpare, device).await;
-                if is_in_use || self.count_identities(device.id) < 2 {
+                // A revoked device must use no identity, so Berth lists even its only one.
+                if (is_in_use || self.count_identities(device.id) < 2) && !self.is_still_revoked(device).await
+                {
                     self.violate(
                         Invariant::SecondIdentitiesAreSpare,
                         format!("{} needs its identity at {hub}", device.id),

@@ -90,7 +90,7 @@ fn exemptions(invariant: Invariant) -> &'static [Exemption] {
             &[E::Troubled, E::Awaited, E::JustAssigned, E::AtOfflineHub, E::Disputed]
         }
         Invariant::ResolutionsWork => &[E::OnlyOldRecord, E::UnshownMove],
-        Invariant::SecondIdentitiesAreSpare => &[E::UnshownMove, E::StillRevoked],
+        Invariant::SecondIdentitiesAreSpare => &[E::UnshownMove],
         Invariant::RetiredDevicesHaveNoHub => &[E::Astray, E::Expected, E::Unmapped],
         Invariant::OldRecordsTakeNothing => &[E::Astray, E::GuessedScope],
         Invariant::RevocationsShow => &[E::Ambiguous, E::AwaitsAdoption],
@@ -163,7 +163,7 @@ impl Fleet {
             }
             Exemption::GuessedScope => device.was_imported && device.has_lost_record,
             Exemption::UnshownMove => self.has_unshown_move(device),
-            Exemption::StillRevoked => device.may_be_blocked && !self.is_enrollment_enabled(device).await,
+            Exemption::StillRevoked => self.is_still_revoked(device).await,
             Exemption::JustAssigned => mapping.is_some_and(|mapping| {
                 let age_ms = (self.bed.clock.now().micros() / 1_000).saturating_sub(mapping.evidence.at.0);
                 mapping.evidence.source == berth_core::EvidenceSource::Operator
@@ -243,6 +243,10 @@ impl Fleet {
                 }
             }
         }
+    }
+
+    pub async fn is_still_revoked(&self, device: Device) -> bool {
+        device.may_be_blocked && !self.is_enrollment_enabled(device).await
     }
 
     pub async fn is_listed(&self, device: Device) -> bool {
