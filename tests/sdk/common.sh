@@ -5,17 +5,20 @@
 sdks=${BERTH_SDKS:-${XDG_CACHE_HOME:-$HOME/.cache}/berth-sdks}
 mkdir -p "$sdks"
 
-install_python() { # MANIFEST_FOLDER TARGET
+# Two stages of CI can need the same packages at once. Without the lock, each would delete the other's files.
+install_python() ( # MANIFEST_FOLDER TARGET
+    exec 9>"$2.lock" && flock 9
     cmp -s "$1/requirements.txt" "$2/installed" && return
     python3 -m venv "$2" && "$2/bin/pip" install -q -r "$1/requirements.txt" &&
         cp "$1/requirements.txt" "$2/installed"
-}
+)
 
-install_node() { # MANIFEST_FOLDER TARGET
+install_node() ( # MANIFEST_FOLDER TARGET
+    exec 9>"$2.lock" && flock 9
     cmp -s "$1/package.json" "$2/installed" && return
     mkdir -p "$2" && cp "$1/package.json" "$2/package.json" &&
         (cd "$2" && npm install --no-audit --no-fund --silent) && cp "$1/package.json" "$2/installed"
-}
+)
 
 need_tool() { # PROGRAM CONDA_PACKAGE
     command -v "$1" >/dev/null && return
