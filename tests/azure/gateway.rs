@@ -1,5 +1,6 @@
 //! The gateway, which serves several emulated hubs under one host name.
 
+mod connections;
 mod copies;
 mod entra;
 mod faults;

@@ -7,6 +7,7 @@ mod open_files;
 mod stalled_watches;
 
 use std::net::SocketAddr;
+use std::process::{Command, Stdio};
 
 use berth_proto::v1;
 use berth_proto::v1::lookup_service_client::LookupServiceClient;
@@ -18,7 +19,7 @@ use futures_util::{Stream, StreamExt, stream};
 use http_body_util::{BodyExt, BodyStream, Full, StreamBody};
 use prost::Message;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
-use tokio::io::AsyncWriteExt;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 use tonic::body::Body;
@@ -27,6 +28,7 @@ use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Status};
 
 use crate::common::binary;
+use crate::security::secure_clients::KillOnDrop;
 
 const BATCH_ASSIGN: &str = "v1.DeviceService/BatchAssign";
 const BATCH_LOOKUP: &str = "v1.LookupService/BatchLookup";
@@ -187,6 +189,26 @@ async fn idle_connections_do_not_lock_out_their_address() {
     assert!(cluster.metric(0, "berth_connections_open").unwrap() <= 1_024);
     cluster.join();
     cluster.wait_all_ready().await;
+}
+
+#[tokio::test]
+async fn idle_connections_do_not_lock_apps_out_of_the_agent() {
+    let maximum = getrlimit(Resource::Nofile).maximum;
+    setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum }).unwrap();
+    let addr = berth_tests::node::free_address();
+    let mut command = Command::new(binary());
+    command.args(["agent", "--listen", &addr, "--endpoints", "127.0.0.1:1"]).stderr(Stdio::null());
+    let _agent = KillOnDrop(command.spawn().unwrap());
+    eventually(|| async { TcpStream::connect(&addr).await.ok() }).await.expect("the agent listens");
+    let mut idle = Vec::new();
+    for _ in 0..4_200 {
+        let mut socket = TcpStream::connect(&addr).await.unwrap();
+        socket.write_all(b"HEAD /healthz HTTP/1.1\r\nhost: localhost\r\n\r\n").await.unwrap();
+        let mut status = [0; 12];
+        socket.read_exact(&mut status).await.unwrap();
+        assert_eq!(&status, b"HTTP/1.1 200");
+        idle.push(socket);
+    }
 }
 
 #[tokio::test]

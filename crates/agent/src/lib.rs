@@ -22,9 +22,9 @@ use berth_edge::accept_loop;
 use berth_edge::failure_log::LineLimit;
 use berth_frontend::buffers::{Buffers, with_small_reads};
 use berth_frontend::certificates::{self, CertificateCollector};
+use berth_frontend::connections::{Connections, Slot};
 use berth_frontend::resolution::{self, ResolverCollector};
 use berth_host::net::{TcpListener, TcpStream};
-use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use hyper::server::conn::http1;
 use hyper_util::rt::{TokioIo, TokioTimer};
@@ -66,19 +66,14 @@ pub fn serve(listener: TcpListener, resolver: Resolver, stop: BoxFuture<'_, ()>)
             metrics,
             failures: LineLimit::default(),
         });
+        let connections = Connections::new(CONNECTIONS_MAX);
         let mut admit = |stream: TcpStream, peer: SocketAddr, tasks: &mut JoinSet<()>| {
-            if tasks.len() >= CONNECTIONS_MAX {
-                return tracing::warn!("refused a connection, because {CONNECTIONS_MAX} are open");
+            if let Some(slot) = connections.admit() {
+                tasks.spawn(serve_connection(Arc::clone(&agent), stream, peer, slot));
+            } else if let Some(omitted) = agent.failures.admit("refusal") {
+                let omitted = (omitted > 0).then_some(omitted);
+                tracing::warn!(omitted, "refused a connection, because {CONNECTIONS_MAX} are in use");
             }
-            // Without this option, only the latency is worse.
-            let _ = stream.set_nodelay(true);
-            let agent = Arc::clone(&agent);
-            let service = hyper::service::service_fn(move |request| {
-                routes::serve(Arc::clone(&agent), peer.ip().to_string(), request).map(Ok::<_, !>)
-            });
-            let mut http = http1::Builder::new();
-            http.timer(TokioTimer::new()).header_read_timeout(HEADER_TIMEOUT).max_buf_size(BUFFER_BYTES_MAX);
-            tasks.spawn(http.serve_connection(TokioIo::new(with_small_reads(stream)), service).map(drop));
         };
         let become_ready = async {
             resolution::wait_until_ready(&agent.resolver).await;
@@ -93,6 +88,27 @@ pub fn serve(listener: TcpListener, resolver: Resolver, stop: BoxFuture<'_, ()>)
         }
         resolution::save_cache(&agent.resolver).await;
     })
+}
+
+async fn serve_connection(agent: Arc<Agent>, stream: TcpStream, peer: SocketAddr, slot: Slot) {
+    // Without this option, only the latency is worse.
+    let _ = stream.set_nodelay(true);
+    let stream = TokioIo::new(slot.usage.track(with_small_reads(stream)));
+    let usage = slot.usage.clone();
+    let service = hyper::service::service_fn(move |request| {
+        let (agent, usage) = (Arc::clone(&agent), usage.clone());
+        async move {
+            let call = usage.begin_call().await;
+            Ok::<_, !>(call.until_end_of(routes::serve(agent, peer.ip().to_string(), request).await))
+        }
+    });
+    let mut http = http1::Builder::new();
+    http.timer(TokioTimer::new()).header_read_timeout(HEADER_TIMEOUT).max_buf_size(BUFFER_BYTES_MAX);
+    tokio::select! {
+        biased;
+        () = slot.replaced() => {}
+        _ = http.serve_connection(stream, service) => {}
+    }
 }
 
 fn registry(resolver: Option<Resolver>) -> Registry {

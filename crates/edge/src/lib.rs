@@ -21,6 +21,7 @@ pub mod call_log;
 pub mod config_file;
 pub mod executor;
 pub mod failure_log;
+pub mod idle;
 pub mod listener;
 pub mod metrics;
 pub mod open_files;

@@ -3,4 +3,5 @@
 
 pub mod buffers;
 pub mod certificates;
+pub mod connections;
 pub mod resolution;

@@ -9,6 +9,7 @@ use std::time::Duration;
 use berth_amqp::Io;
 use berth_auth::tls::{Protocol, Tls};
 use berth_edge::accept_loop;
+use berth_frontend::connections::{Connections, Usage};
 use berth_host::net::{TcpListener, TcpStream};
 use futures_util::future::BoxFuture;
 use http::{Request, Response, StatusCode};
@@ -19,7 +20,7 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use parking_lot::Mutex;
 use prometheus_client::metrics::gauge::Gauge;
 use socket2::TcpKeepalive;
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
@@ -45,8 +46,8 @@ pub(crate) struct Listener {
     pub(crate) socket: TcpListener,
     /// `None` disables TLS.
     pub(crate) certificate: Option<Tls>,
-    /// A connection that gets no permit is closed immediately.
-    pub(crate) permits: Arc<Semaphore>,
+    /// A connection that gets no slot is closed immediately.
+    pub(crate) slots: Arc<Connections>,
     pub(crate) connections: Gauge,
 }
 
@@ -105,31 +106,38 @@ impl Listener {
         B::Data: Send,
         B::Error: Into<Box<dyn Error + Send + Sync>>,
     {
-        self.serve_streams(stop.clone(), move |stream| serve_http(stream, TIMEOUTS, handler, stop)).await;
+        let stopped = stop.clone();
+        let serve = move |stream, usage| serve_http(stream, usage, TIMEOUTS, handler, stop);
+        self.serve_streams(stopped, serve).await;
     }
 
     /// Runs `serve` for each connection until `stop` is set. Then stops accepting, and closes the remaining
     /// connections after [`DRAIN_TIMEOUT`].
     pub(crate) async fn serve_streams<S, F>(self, mut stop: watch::Receiver<bool>, serve: S)
     where
-        S: FnOnce(Box<dyn Io>) -> F + Clone + Send + 'static,
+        S: FnOnce(Box<dyn Io>, Usage) -> F + Clone + Send + 'static,
         F: Future<Output = ConnectionResult> + Send,
     {
-        let Self { socket, certificate, permits, connections } = self;
+        let Self { socket, certificate, slots, connections } = self;
         let log = Arc::new(RefusalLog::default());
         let mut admit = move |stream, peer: SocketAddr, tasks: &mut JoinSet<()>| {
-            let Ok(permit) = Arc::clone(&permits).try_acquire_owned() else {
+            let Some(slot) = slots.admit() else {
                 return log
-                    .record(peer, &Refused("too many connections are open (limits.connections)".into()));
+                    .record(peer, &Refused("too many connections are in use (limits.connections)".into()));
             };
             let (certificate, guard, serve, log) =
                 (certificate.clone(), GaugeGuard::new(&connections), serve.clone(), Arc::clone(&log));
             tasks.spawn(async move {
-                let served = async { serve(open_stream(stream, certificate, TIMEOUTS.write).await?).await };
-                if let Err(error) = served.await {
-                    log.record(peer, &*error);
+                let served = async {
+                    let stream = open_stream(stream, certificate, TIMEOUTS.write).await?;
+                    serve(stream, slot.usage.clone()).await
+                };
+                tokio::select! {
+                    biased;
+                    () = slot.replaced() => {}
+                    result = served => result.unwrap_or_else(|error| log.record(peer, &*error)),
                 }
-                drop((permit, guard));
+                drop(guard);
             });
         };
         let stopped = Box::pin(async move { drop(stop.wait_for(|stop| *stop).await) });
@@ -157,6 +165,7 @@ async fn open_stream(
 
 async fn serve_http<A, F, B>(
     stream: Box<dyn Io>,
+    usage: Usage,
     timeouts: ConnectionTimeouts,
     handler: A,
     mut stop: watch::Receiver<bool>,
@@ -169,12 +178,15 @@ where
 {
     let state = Arc::new(ConnectionState::default());
     let service_state = Arc::clone(&state);
+    let stream = usage.track(berth_frontend::buffers::with_small_reads(stream));
     let service = service_fn(move |request| {
         service_state.has_active_call.store(true, Ordering::Relaxed);
-        let (response, state) = (handler(request), Arc::clone(&service_state));
+        let (response, state, usage) = (handler(request), Arc::clone(&service_state), usage.clone());
         async move {
+            let call = usage.begin_call().await;
             let mut response = response.await;
             if let Some(Upgrade(serve)) = response.extensions_mut().remove() {
+                usage.pin();
                 *state.upgrade.lock() = serve.lock().take();
             }
             if let Some(refusal) = response.extensions_mut().remove() {
@@ -182,12 +194,11 @@ where
             }
             state.is_authenticated.fetch_or(implies_authenticated(response.status()), Ordering::Relaxed);
             state.has_active_call.store(false, Ordering::Relaxed);
-            Ok::<_, !>(response)
+            Ok::<_, !>(call.until_end_of(response))
         }
     });
     let mut http = http1::Builder::new();
     http.timer(TokioTimer::new()).header_read_timeout(HEADER_TIMEOUT).max_buf_size(BUFFER_BYTES_MAX);
-    let stream = berth_frontend::buffers::with_small_reads(stream);
     let mut connection = std::pin::pin!(http.serve_connection(TokioIo::new(stream), service).with_upgrades());
     let mut auth_timer = std::pin::pin!(tokio::time::sleep(timeouts.authentication));
     let (mut is_anonymous, mut is_stopping) = (true, false);

@@ -7,13 +7,14 @@ use std::time::Duration;
 use berth_auth::tls::Tls;
 use berth_client::{Client, Options, Resolver, ResolverOptions, Source};
 use berth_frontend::certificates::{self, CertificateCollector};
+use berth_frontend::connections::{Connections, Usage};
 use berth_frontend::resolution;
 use berth_host::net::TcpListener;
 use futures_util::FutureExt as _;
 use futures_util::future::{BoxFuture, OptionFuture};
 use http_body_util::{Either, Full};
 use prometheus_client::metrics::gauge::Gauge;
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
@@ -189,11 +190,11 @@ impl Gateway {
             tokio::join!(reloading.policies.reload_loop(), hubs);
         });
         let messages = MessageService::new(Arc::clone(&handler), &config.limits);
-        let permits = Arc::new(Semaphore::new(config.limits.connections));
+        let slots = Connections::new(config.limits.connections);
         let listener = |socket| Listener {
             socket,
             certificate: certificate.clone(),
-            permits: Arc::clone(&permits),
+            slots: Arc::clone(&slots),
             connections: metrics.calls.connections.clone(),
         };
         let calls = serve_apps(listener(calls.0), amqp.0.map(listener), handler, messages.clone(), stopped);
@@ -201,7 +202,7 @@ impl Gateway {
         let probe_listener = Listener {
             socket: http.0,
             certificate: None,
-            permits: Arc::new(Semaphore::new(PROBE_CONNECTIONS_MAX)),
+            slots: Connections::new(PROBE_CONNECTIONS_MAX),
             connections: Gauge::default(),
         };
         let probes = ProbeHandler { metrics: Arc::clone(&metrics), readiness: readiness_receiver };
@@ -282,7 +283,11 @@ async fn serve_apps(
     stop: watch::Receiver<bool>,
 ) {
     let service = messages.clone();
-    let amqp = amqp.map(|amqp| amqp.serve_streams(stop.clone(), move |stream| service.serve(stream)));
+    let serve = move |stream, usage: Usage| {
+        usage.pin();
+        service.serve(stream)
+    };
+    let amqp = amqp.map(|amqp| amqp.serve_streams(stop.clone(), serve));
     let https = https.serve(stop, move |request| {
         let websocket = berth_amqp::websocket::is_upgrade(&request).then(|| messages.clone());
         let handler = Arc::clone(&handler);

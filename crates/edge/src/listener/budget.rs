@@ -19,6 +19,7 @@ use super::access::Session;
 use super::errors;
 use super::share::Holder;
 use crate::access::Caller;
+use crate::idle::Activity;
 
 /// Maximum size of a charge that may use the reserve, which is an extra third of the budget.
 const SMALL_BYTES_MAX: usize = 32 * 1024;
@@ -64,14 +65,6 @@ struct Usage {
     waiting_old: usize,
     activity: Activity,
     pinned: bool,
-}
-
-/// The most recent use of a connection.
-#[derive(Debug, Clone, Copy)]
-pub(super) struct Activity {
-    /// When the last call started, or else when the connection was accepted.
-    pub(super) at: Instant,
-    pub(super) has_called: bool,
 }
 
 /// The side that must act before a charge is released.

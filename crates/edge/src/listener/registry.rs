@@ -9,6 +9,7 @@ use tokio::task::{AbortHandle, Id};
 
 use super::budget::{Account, Budget};
 use super::limit::{ConcurrencyLimit, ConcurrencyPermit};
+use crate::idle;
 
 /// The limits of one listener.
 #[derive(Debug)]
@@ -95,17 +96,8 @@ impl ConnectionRegistry {
 
     /// Closes the least recently used idle connection of `ip`, or of any address. Returns whether there was one.
     fn evict_idle(&mut self, ip: Option<IpAddr>) -> bool {
-        let idle: Vec<_> = self
-            .open
-            .iter()
-            .filter(|(_, entry)| ip.is_none_or(|ip| ip == entry.account.remote().ip()))
-            .filter_map(|(id, entry)| Some((*id, entry.account.idle()?)))
-            .collect();
-        // A few unused connections are new clients about to call. If most are unused, those go first.
-        let mostly_unused = 2 * idle.iter().filter(|(_, last)| !last.has_called).count() > idle.len();
-        let oldest = idle.iter().min_by_key(|(_, last)| (mostly_unused && last.has_called, last.at));
-        let Some((id, _)) = oldest else { return false };
-        self.close(*id);
-        true
+        let own = self.open.iter().filter(|(_, entry)| ip.is_none_or(|ip| ip == entry.account.remote().ip()));
+        let chosen = idle::choose(own.filter_map(|(id, entry)| Some((*id, entry.account.idle()?))));
+        chosen.inspect(|id| self.close(*id)).is_some()
     }
 }

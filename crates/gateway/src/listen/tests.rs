@@ -6,7 +6,7 @@ use bytes::Bytes;
 use http_body_util::{Either, Full};
 use hyper::body::Frame;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{Semaphore, mpsc, oneshot};
 
 use super::*;
 
@@ -46,7 +46,14 @@ where
     tokio::spawn(async move {
         let (_stop, stopped) = watch::channel(false);
         let accepted = open_stream(accepted, None, timeouts.write).await.unwrap();
-        let _ = serve_http(accepted, timeouts, handler, stopped).await;
+        let _ = serve_http(
+            accepted,
+            Connections::new(1).admit().unwrap().usage.clone(),
+            timeouts,
+            handler,
+            stopped,
+        )
+        .await;
     });
     stream
 }
