@@ -190,6 +190,8 @@ pub(crate) fn run_with_watchdog<T: Send + 'static>(
         let _ = sender.send(work());
     });
     let thread = thread.map_err(|e| DiskError::io("start a thread to open", dir, e))?;
+    // No simulated time passes while this thread waits. A limit in real time would fail tests on a busy machine.
+    let timeout = if berth_host::is_simulated() { Duration::MAX } else { timeout };
     match receiver.recv_timeout(timeout) {
         Ok(result) => result,
         Err(mpsc::RecvTimeoutError::Timeout) => {
