@@ -5,6 +5,7 @@ use std::io::{self, IoSlice};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
+use std::time::Duration;
 
 use berth_edge::idle::{self, Activity};
 use http_body_util::BodyExt as _;
@@ -14,6 +15,9 @@ use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::Notify;
 use tokio::time::Instant;
+
+/// The time for a new connection's handshake and first request.
+const FIRST_CALL_WITHIN: Duration = Duration::from_secs(2);
 
 pub struct Connections {
     limit: usize,
@@ -54,7 +58,14 @@ impl Connections {
         let mut open = self.open.lock();
         while open.len() >= self.limit {
             let all = open.iter().filter_map(|(number, usage)| Some((*number, usage.state().idle()?)));
-            let chosen = idle::choose(all)?;
+            let (young, mut candidates): (Vec<_>, Vec<_>) =
+                all.partition(|(_, last)| !last.has_called && last.at.elapsed() < FIRST_CALL_WITHIN);
+            // If AMQP holds nearly all slots, new clients would replace each other before any has called. A flood of
+            // silent connections gets no such protection.
+            if young.len() > self.limit / 2 {
+                candidates.extend(young);
+            }
+            let chosen = idle::choose(candidates)?;
             // A call may have begun since the choice.
             if open.get(&chosen).is_some_and(Usage::replace) {
                 open.remove(&chosen);
@@ -214,6 +225,16 @@ mod tests {
         assert!(connections.admit().is_none());
         stream.flush().await.unwrap();
         assert!(connections.admit().is_some() && slot.replaced().now_or_never().is_some());
+    }
+
+    #[tokio::test]
+    async fn new_clients_do_not_replace_each_other_beside_pinned_connections() {
+        let connections = Connections::new(2);
+        let (pinned, new) = (connections.admit().unwrap(), connections.admit().unwrap());
+        pinned.usage.pin();
+        // A starved test could outlast the protection.
+        new.usage.state().activity.at += Duration::from_hours(1);
+        assert!(connections.admit().is_none());
     }
 
     #[tokio::test]
