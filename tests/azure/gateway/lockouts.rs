@@ -69,6 +69,22 @@ async fn bulk_disabling_reaches_the_directory() {
 }
 
 #[apply(simulated!)]
+async fn bulk_disabling_in_a_cut_over_outlasts_the_budget_of_the_registry() {
+    let test = GatewayTest::start().await;
+    test.bed.seed_and_assign("a-", A, 20).await;
+    test.bed.berth(&format!("evacuate {A} --to {B} --reason test")).await;
+    for id in ids("a-", 20) {
+        test.bed.within(10, async || test.bed.enrolled_hub(&id).await == B).await;
+    }
+    let item = |id| json!({ "id": id, "importMode": "update", "status": "disabled" });
+    assert_eq!(call(&test.app, "POST /devices", ids("a-", 20).map(item).collect()).await.0, 200);
+    for id in ids("a-", 20) {
+        test.bed.soon(1, async || test.bed.mapping(&id).await.status() == MappingStatus::Disabled).await;
+    }
+    test.stop().await;
+}
+
+#[apply(simulated!)]
 async fn mapping_follows_both_changes_while_dps_hangs() {
     let test = GatewayTest::start().await;
     test.add_connected("a-", A, 1).await;

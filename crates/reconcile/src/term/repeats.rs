@@ -33,7 +33,7 @@ pub(crate) enum Work {
     /// Repeats a verification that has met a registration in progress, or an absence within DPS's lag.
     Verification(VerifyTrigger),
     /// Takes the first reading for an event that has found no budget, or whose check has failed.
-    DeferredEvent,
+    DeferredEvent(VerifyTrigger),
     /// Confirms a placement. It reads the registry if the device may have had an identity before, which may be disabled.
     Placement { reads_registry: bool },
     /// Reads the record of a device that may have moved, on leftover budget.
@@ -47,8 +47,7 @@ impl Work {
 
     fn trigger(self) -> Option<VerifyTrigger> {
         match self {
-            Self::Verification(trigger) => Some(trigger),
-            Self::DeferredEvent => Some(VerifyTrigger::Reconcile),
+            Self::Verification(trigger) | Self::DeferredEvent(trigger) => Some(trigger),
             Self::Backlog(_) => Some(VerifyTrigger::Report),
             Self::Placement { .. } => None,
         }
@@ -160,10 +159,22 @@ impl Repeats {
     }
 
     /// Schedules the check of an event that has got no result, unless the device awaits such a check already.
-    pub(crate) fn defer_event(&mut self, device: &DeviceId, mapping: &Mapping, now: Duration) {
+    pub(crate) fn defer_event(
+        &mut self,
+        device: &DeviceId,
+        mapping: &Mapping,
+        trigger: VerifyTrigger,
+        now: Duration,
+    ) {
         let queued = self.get(device, mapping.epoch).map(|entry| entry.lane.work.trigger());
-        if !matches!(queued, Some(None | Some(VerifyTrigger::Reconcile))) {
-            self.schedule(device, mapping, Work::DeferredEvent, 0, now + VERIFICATION_DELAYS.delay(0));
+        if queued.is_none_or(|queued| queued.is_some_and(|queued| queued != trigger)) {
+            self.schedule(
+                device,
+                mapping,
+                Work::DeferredEvent(trigger),
+                0,
+                now + VERIFICATION_DELAYS.delay(0),
+            );
         }
     }
 

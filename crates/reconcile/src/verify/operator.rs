@@ -54,7 +54,7 @@ impl Verifier {
             let verify = async || match self.term.mapping(device) {
                 Ok(Some(mapping)) => {
                     let verification = self.verify_now(VerifyTrigger::Reconcile, device, mapping.epoch).await;
-                    self.defer_if_unchecked(device, &verification);
+                    self.defer_if_unchecked(VerifyTrigger::Reconcile, device, &verification);
                     verification
                 }
                 Ok(None) => self.search_all_scopes(device).await,

@@ -10,7 +10,7 @@ use std::time::Duration;
 use berth_core::member_check::MoveState;
 use berth_core::migration::MigrationSpec;
 use berth_core::reconcile::{DpsReading, VerifyTrigger};
-use berth_core::{DeviceId, Epoch, Mapping, Status};
+use berth_core::{DeviceId, Epoch, HubNo, Mapping, Status};
 
 use super::Verifier;
 use super::check::Check;
@@ -76,11 +76,14 @@ impl Verifier {
                 has_budget && self.has_leftover(&mapping)
             }
             // The check charges the registry only after DPS has answered, so a lane starts one in each round.
-            Work::DeferredEvent => {
-                if self.has_registry_budget(&mapping)
-                    && self.has_budget_for_repeat(&device, &mapping, VerifyTrigger::Reconcile)
+            Work::DeferredEvent(trigger) => {
+                let source =
+                    mapping.member.map(|member| member.source).filter(|_| trigger.reads_assigned_hub());
+                if self.has_registry_budget(mapping.hub)
+                    && self.has_registry_budget(source)
+                    && self.has_budget_for_repeat(&device, &mapping, trigger)
                 {
-                    self.start_repeat(device, epoch, VerifyTrigger::Reconcile);
+                    self.start_repeat(device, epoch, trigger);
                 }
                 false
             }
@@ -129,9 +132,9 @@ impl Verifier {
     }
 
     /// An event reads DPS before the registry. That read is wasted if the registry's budget then refuses.
-    fn has_registry_budget(&self, mapping: &Mapping) -> bool {
+    fn has_registry_budget(&self, hub: Option<HubNo>) -> bool {
         let snapshot = self.term.directory.newest();
-        let hub = mapping.hub.and_then(|no| snapshot.topology().hub(no));
+        let hub = hub.and_then(|no| snapshot.topology().hub(no));
         hub.is_none_or(|hub| self.term.azure.registry_gate(hub).has_leftover(1))
     }
 
@@ -139,12 +142,17 @@ impl Verifier {
     ///
     /// An S1 hub's registry has budget for about five events at once. An event can also meet an app's report in flight,
     /// which retires nothing. The device would otherwise keep its hub until the next sweep.
-    pub(super) fn defer_if_unchecked(&self, device: &DeviceId, verification: &Verification) {
+    pub(super) fn defer_if_unchecked(
+        &self,
+        trigger: VerifyTrigger,
+        device: &DeviceId,
+        verification: &Verification,
+    ) {
         if let Finding::NotVerified { cause, .. } = &verification.finding
             && cause.is_temporary()
             && let Ok(Some(mapping)) = self.term.mapping(device)
         {
-            self.term.repeats.lock().defer_event(device, &mapping, self.term.clock.monotonic());
+            self.term.repeats.lock().defer_event(device, &mapping, trigger, self.term.clock.monotonic());
         }
     }
 

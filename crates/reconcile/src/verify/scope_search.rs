@@ -2,7 +2,9 @@
 
 use std::time::Duration;
 
-use berth_core::reconcile::{DRIFT_TTL_MS, DpsReading, DriftSide, HubFact, ObservedRegistration, Source};
+use berth_core::reconcile::{
+    DRIFT_TTL_MS, DpsReading, DriftSide, HubFact, ObservedRegistration, Source, VerifyTrigger,
+};
 use berth_core::{DeviceId, Mapping, RegistrationId, Scope};
 use futures_util::stream::FuturesUnordered;
 use futures_util::{StreamExt, future};
@@ -51,7 +53,9 @@ impl Verifier {
                 match verifier.check_other_scope(&device, candidate, Priority::Spare).await {
                     Ok(found) if found.finding != Finding::Confirmed => drop(sender.send(found)),
                     // The move of a whole group to another instance spends the spare budget with its events.
-                    Err(error) if !error.is_from_azure => verifier.defer_if_unchecked(&device, &error.into()),
+                    Err(error) if !error.is_from_azure => {
+                        verifier.defer_if_unchecked(VerifyTrigger::Reconcile, &device, &error.into())
+                    }
                     _ => {}
                 }
             });

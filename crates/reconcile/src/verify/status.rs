@@ -30,7 +30,9 @@ impl Verifier {
         // After a cut-over's switch, the app has disabled the identity at the source, which an ordinary check takes for
         // enabled. The move would then go on, and DPS could enable the device at the target.
         if fact.status().is_none() && !is_confirmed {
-            return Some(self.verify_now(VerifyTrigger::Revocation, device, mapping.epoch).await);
+            let verification = self.verify_now(VerifyTrigger::Revocation, device, mapping.epoch).await;
+            self.defer_if_unchecked(VerifyTrigger::Revocation, device, &verification);
+            return Some(verification);
         }
         if fact.status()? == mapping.status {
             return Some(Verification::new(Finding::Confirmed, 0));

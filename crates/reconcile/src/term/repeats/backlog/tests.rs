@@ -35,8 +35,13 @@ fn flood(repeats: &mut Repeats, hub: u32) -> usize {
 fn flood_leaves_room_for_other_hubs_and_other_checks() {
     let mut repeats = Repeats::default();
     assert_eq!([1, 2].map(|hub| flood(&mut repeats, hub)), [BACKLOG_MAX / 2, BACKLOG_MAX / 4]);
-    repeats.defer_event(&"other".parse().unwrap(), &at(1), Duration::ZERO);
-    assert!(repeats.lanes().iter().any(|lane| lane.work == Work::DeferredEvent));
+    repeats.defer_event(
+        &"other".parse().unwrap(),
+        &at(1),
+        berth_core::reconcile::VerifyTrigger::Reconcile,
+        Duration::ZERO,
+    );
+    assert!(repeats.lanes().iter().any(|lane| matches!(lane.work, Work::DeferredEvent(_))));
 }
 
 #[test]
