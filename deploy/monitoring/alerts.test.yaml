@@ -117,6 +117,21 @@ tests:
         exp_samples:
           - { labels: '{alertname="BerthErrors", cluster="bad"}', value: 1 }
 
+  - name: errors beside held writes, but not held writes alone
+    interval: 1m
+    input_series:
+      - { series: 'rpc_server_call_duration_seconds_count{cluster="bad", job="berth", rpc_response_status_code="UNAVAILABLE"}', values: 0+520x10 }
+      - { series: 'rpc_server_call_duration_seconds_count{cluster="good", job="berth", rpc_response_status_code="UNAVAILABLE"}', values: 0+500x10 }
+      - { series: 'berth_doubted_writes_total{cluster="bad", job="berth", outcome="held"}', values: 0+500x10 }
+      - { series: 'berth_doubted_writes_total{cluster="good", job="berth", outcome="held"}', values: 0+500x10 }
+      - { series: 'berth_doubted_writes_total{cluster="bad", job="berth", outcome="passed"}', values: 0+480x10 }
+      - { series: 'rpc_server_call_duration_seconds_count{cluster="bad", job="berth", rpc_response_status_code="OK"}', values: 0+480x10 }
+    promql_expr_test:
+      - expr: count by (alertname, cluster) (last_over_time(ALERTS{alertstate="firing"}[10m]))
+        eval_time: 10m
+        exp_samples:
+          - { labels: '{alertname="BerthErrors", cluster="bad"}', value: 1 }
+
   - name: lasting overload, but not one burst
     interval: 1m
     input_series:

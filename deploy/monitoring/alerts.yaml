@@ -117,14 +117,17 @@ groups:
 
       - alert: BerthErrors
         expr: |
-          sum by (cluster) (rate(rpc_server_call_duration_seconds_count{job="berth",
-            rpc_response_status_code=~"UNAVAILABLE|INTERNAL|DATA_LOSS|DEADLINE_EXCEEDED"}[5m]))
+          sum by (cluster) (
+            rate(rpc_server_call_duration_seconds_count{job="berth",
+              rpc_response_status_code=~"UNAVAILABLE|INTERNAL|DATA_LOSS|DEADLINE_EXCEEDED"}[5m])
+            or -rate(berth_doubted_writes_total{job="berth", outcome="held"}[5m])
+          )
           / sum by (cluster) (rate(rpc_server_call_duration_seconds_count{job="berth"}[5m])) > 0.01
         for: 5m
         labels: { severity: warning }
         annotations:
           summary: "Nodes fail {{ $value | humanizePercentage }} of calls."
-          description: "Run `berth cluster status`, and find the failing method on the dashboard. Writes that a move holds count too."
+          description: "Run `berth cluster status`, and find the failing method on the dashboard."
 
       - alert: BerthShedding
         expr: rate(berth_rpc_shed_total[5m]) > 0

@@ -3,6 +3,9 @@
 mod leaving;
 mod marks;
 mod switches;
+mod unread;
+
+use std::time::Duration;
 
 use berth_client::ApiError;
 use berth_emulator::Clock as _;
@@ -38,7 +41,7 @@ async fn hub_for(bed: &AzureBed, request: FollowRequest) -> Result<String, Strin
 
 /// Asks for the hub of an operation without a kind, once the budgets are full and no refusal is cached.
 async fn write_hub(bed: &AzureBed) -> Result<String, String> {
-    bed.clock.advance(std::time::Duration::from_secs(61));
+    bed.clock.advance(Duration::from_secs(61));
     hub_for(bed, request(OperationKind::Unspecified)).await
 }
 
@@ -48,4 +51,20 @@ async fn doubt(bed: &AzureBed) -> Doubt {
         panic!("no hub")
     };
     found.doubt()
+}
+
+/// Returns the problem and the delay of a held operation, or `None` if it passes.
+async fn refusal(bed: &AzureBed, device: &str, kind: OperationKind) -> Option<(String, Duration)> {
+    let request = FollowRequest { device_id: device.to_owned(), ..request(kind) };
+    let status = FollowServiceClient::new(bed.node.channel()).follow(request).await.err()?;
+    match ApiError::from(&status) {
+        ApiError::Unverified { problem, retry_after, is_held: true, .. } => Some((problem, retry_after)),
+        error => panic!("{error}"),
+    }
+}
+
+/// Sends a write that must be held, and returns the operator's view.
+async fn status_after_refusal(bed: &AzureBed) -> String {
+    write_hub(bed).await.unwrap_err();
+    bed.berth("migrate status 1").await
 }

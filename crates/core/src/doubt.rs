@@ -83,6 +83,16 @@ impl Doubt {
         Some(Self::Leaving { migration: member.migration, since })
     }
 
+    /// Returns the migration that causes the doubt.
+    pub fn migration(self) -> Option<MigrationNo> {
+        match self {
+            Self::Switched { migration, .. }
+            | Self::Leaving { migration, .. }
+            | Self::Returning { migration, .. } => Some(migration),
+            Self::Marked(_) => None,
+        }
+    }
+
     pub fn since(self) -> Timestamp {
         match self {
             Self::Switched { since, .. }

@@ -33,6 +33,8 @@ pub struct Facts {
     pub drift: Option<Drift>,
     /// Another hub at which a sweep has found the device's identity connected.
     pub connected_at: Option<HubName>,
+    /// The hub at which the device was last seen, while that holds its writes.
+    pub marked_at: Option<String>,
     /// The other device that the DPS record names.
     pub rival: Option<DeviceId>,
     pub registration_failure: Option<String>,
@@ -83,6 +85,13 @@ impl Facts {
         if self.is_half_closed() {
             diagnosis.summary += "; its enrollment is disabled, but its hub still admits it";
             diagnosis.next_step = self.revoke_or_reinstate();
+        }
+        if let Some(other) = self.marked_at.as_ref().filter(|_| !self.is_half_closed()) {
+            diagnosis.summary += &format!("; its writes are held, because it was last seen at {other}");
+            diagnosis.next_step += &format!(
+                "; if it does not use {other}, `berth reconcile resolve --dismiss {}` ends the hold; if it does, use --adopt",
+                self.operand
+            );
         }
         if let Some(PendingMove { migration, destination, reason }) = &self.pending_move
             && diagnosis.kind != Diagnosis::SWITCHED

@@ -78,6 +78,7 @@ kinds! {
     OtherScope = "OTHER_SCOPE", Warning;
     SweepGap = "SWEEP_GAP", Warning;
     NotConnected = "NOT_CONNECTED", Warning;
+    HeldWrites = "HELD_WRITES", Warning;
     RoutesLeft = "ROUTES_LEFT", Warning;
     Unmapped = "UNMAPPED", Warning;
     ChildrenLeft = "CHILDREN_LEFT", Warning;

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use berth_client::v1::{GetResponse, OperationKind};
 use berth_client::{ApiError, Call, Error, Resolved};
+use berth_proto::error::describe_hold;
 use tokio::time::Instant;
 
 use crate::device::is_between_hubs;
@@ -33,12 +34,16 @@ impl Proxy {
         Call { deadline, kind, accept_loss: !self.is_guarded(operation), ..Call::default() }
     }
 
-    /// Returns the error for a failed lookup. If the leader has held the call, it names the cause and the way out.
+    /// Returns the error for a failed lookup. If the leader has held the call, it names the cause.
     pub(crate) fn lookup_error(&self, is_guarded: bool, error: &Error) -> GatewayError {
         match error.api_error() {
-            Some(ApiError::Unverified { problem, retry_after, .. }) if is_guarded => {
-                held_error(&for_apps(problem), DIRECTORY_RETRY_AFTER.max(*retry_after))
-                    .caused_by(FailureKind::Unverified, error)
+            Some(ApiError::Unverified { problem, retry_after, is_held, .. }) if is_guarded => {
+                let context = if *is_held { "" } else { "Berth cannot confirm the device's hub: " };
+                held_error(
+                    &format!("{context}{}", for_apps(problem)),
+                    DIRECTORY_RETRY_AFTER.max(*retry_after),
+                )
+                .caused_by(FailureKind::Unverified, error)
             }
             _ => self.directory_unavailable(error),
         }
@@ -63,8 +68,7 @@ impl Proxy {
             return Ok(());
         }
         let problem = format!(
-            "`{mapped}` could lose the write: the device is disabled or retired, and its identity there may be a copy; \
-             accept_loss sends it anyway; only if it is meant to return, enable the device and let it register"
+            "`{mapped}` could lose the write, because the device is disabled or retired, and its identity there may be a copy"
         );
         Err(held_error(&problem, IDLE_RETRY_AFTER).at_hub(mapped))
     }
@@ -79,20 +83,12 @@ pub(crate) fn is_leaving(at: &Resolved) -> bool {
 }
 
 pub(crate) fn module_error(at: &Resolved) -> GatewayError {
-    let message = format!(
-        "the device is moving away from {}, which would delete a new module; create it once the device has arrived; \
-         accept_loss creates it anyway; the call did not run",
-        at.hub
-    );
-    GatewayError::new(HubErrorCode::ServiceUnavailable, message)
-        .with_retry_after(IDLE_RETRY_AFTER)
-        .at_hub(&at.hub)
-        .with_kind(FailureKind::Moving)
+    let problem = format!("the device is moving away from {}, which would delete a new module", at.hub);
+    held_error(&problem, IDLE_RETRY_AFTER).at_hub(&at.hub).with_kind(FailureKind::Moving)
 }
 
 fn held_error(problem: &str, retry_after: Duration) -> GatewayError {
-    let message = format!("Berth cannot confirm the device's hub: {problem}; the call did not run");
-    GatewayError::new(HubErrorCode::ServiceUnavailable, message)
+    GatewayError::new(HubErrorCode::ServiceUnavailable, describe_hold(problem, retry_after))
         .with_retry_after(retry_after)
         .with_kind(FailureKind::Unverified)
 }

@@ -198,6 +198,7 @@ impl Migrator {
         let mut findings = Vec::from_iter(source_finding(&moves.leader, snapshot, migration.head.no));
         findings.extend(moves.twins.findings(snapshot, migration.head.no));
         findings.extend(left_behind(&moves.leader, snapshot, migration).await);
+        findings.extend(moves.leader.verifier.held_write_findings(migration.head.no).await);
         let term = &moves.leader.term;
         findings.extend(still_at_target(term, snapshot, migration));
         findings.extend(unseen_moves(term, migration));

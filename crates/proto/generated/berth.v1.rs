@@ -6405,7 +6405,8 @@ pub enum ErrorReason {
     /// Status: FAILED_PRECONDITION.
     DeviceMissing = 25,
     /// Berth could not call Azure for an unknown device or for a repair, or a device without a stored hub may work. Retry
-    /// after the delay in the error. If the error persists, run `berth reconcile device` and `berth doctor`.
+    /// after the delay in the error. If the error persists, run `berth reconcile device` and `berth doctor`. With the
+    /// metadata `held`, a write or a message has not run, because its hub could lose it.
     /// Status: UNAVAILABLE.
     DeviceUnverified = 26,
     /// DPS has the device, but Berth cannot or may not add it to the directory. Retrying does not help. Fix the drift

@@ -66,13 +66,15 @@ pub enum ApiError {
         /// How long the caller may cache this result.
         remember_for: Duration,
     },
-    /// A read-through for an unknown device, or a requested repair, could not call Azure.
-    #[error("cannot verify or update device `{device}` in Azure ({problem}); try again in {} ms", .retry_after.as_millis())]
+    /// A read-through for an unknown device, or a requested repair, could not call Azure. Or a write is held.
+    #[error("{}", describe_unverified(.device, .problem, *.retry_after, *.is_held))]
     Unverified {
         device: String,
         /// The cause of the failure.
         problem: String,
         retry_after: Duration,
+        /// A write or a message has not run, because its hub could lose it.
+        is_held: bool,
     },
     /// DPS has assigned the device to a hub, but the directory cannot adopt that assignment.
     #[error("device `{device}` is not in the directory, although DPS assigned it to `{hub}`: {}", describe_drift(*.drift))]
@@ -320,6 +322,19 @@ const RETRY_ELECTION: Duration = Duration::from_millis(200);
 const RETRY_REPLICA: Duration = Duration::from_millis(50);
 /// Long, because an operator has to add capacity.
 const RETRY_CAPACITY: Duration = Duration::from_secs(60);
+
+/// Words the refusal of a write or a message that its hub could lose.
+pub fn describe_hold(problem: &str, retry_after: Duration) -> String {
+    format!("{problem}. The call did not run, so try again in {} s", retry_after.as_millis().div_ceil(1_000))
+}
+
+fn describe_unverified(device: &str, problem: &str, retry_after: Duration, is_held: bool) -> String {
+    if is_held {
+        return format!("device `{device}`: {}", describe_hold(problem, retry_after));
+    }
+    let wait = retry_after.as_millis();
+    format!("cannot verify or update device `{device}` in Azure ({problem}); try again in {wait} ms")
+}
 
 fn describe_violations(violations: &[FieldViolation]) -> String {
     let mut text = match violations.first() {

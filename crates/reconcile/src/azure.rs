@@ -10,6 +10,7 @@ pub mod api;
 mod back_off;
 pub mod belongings;
 pub mod client;
+pub(crate) mod device_rows;
 mod dps;
 mod dps_failures;
 mod enrollment_writer;

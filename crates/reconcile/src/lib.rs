@@ -78,10 +78,11 @@ pub use azure::api::{
 };
 pub use azure::belongings::twin_belongings;
 pub use azure::client::HttpAzureApi;
+pub use azure::device_rows::HubRow;
 pub use azure::errors::{AzureApiError, classify_error};
 pub use azure::gate::{BudgetStatus, DPS_OPERATIONS, Gate, Priority};
 pub use azure::hubs::{IdentityWrite, NudgeCall, timestamp};
-pub use azure::id_list::{QUERY_DEVICES_MAX, query_of_devices};
+pub use azure::id_list::QUERY_DEVICES_MAX;
 pub use azure::listing::{
     Allocation, Cursor, EXPECTED_PAGE_ROWS, EnrollmentRow, GroupRow, IdentityRow, Listing, RegistrationRow,
     id_hash,

@@ -254,7 +254,7 @@ impl FailureCause {
                 ApiError::BudgetSpent { place: service, per_minute, retry_after }
             }
             Self::Overloaded => overloaded_error(),
-            _ => ApiError::Unverified { device: device.to_string(), problem, retry_after },
+            _ => ApiError::Unverified { device: device.to_string(), problem, retry_after, is_held: false },
         }
     }
 }

@@ -165,7 +165,7 @@ async fn failed_query_is_not_reported_as_unknown_device() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn unknown_devices_consume_the_read_through_budget() {
+async fn unknown_devices_stay_within_the_budget_of_their_scope() {
     let mut bed = MockAzureBed::start().await;
     let (mut unknown, mut spent) = (0, 0);
     for step in 0..100 {
@@ -179,8 +179,8 @@ async fn unknown_devices_consume_the_read_through_budget() {
         bed.clock.advance(Duration::from_millis(200));
     }
     assert_eq!((unknown + spent, bed.azure_api.device_calls()), (500, 2 * unknown));
-    // Two a second for 20 seconds, and two at the start.
-    assert!((36..=42).contains(&bed.azure_api.device_calls()), "{} calls", bed.azure_api.calls());
+    // Ten a second for 20 seconds, less the 44 that stay in reserve for other work.
+    assert!((140..=166).contains(&bed.azure_api.device_calls()), "{} calls", bed.azure_api.calls());
     assert!(bed.azure_api.enrollment_pages() <= 20, "scans use at most a tenth of the budget");
     bed.stop().await;
 }

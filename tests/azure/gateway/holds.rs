@@ -56,7 +56,7 @@ pub(super) async fn assert_held(test: &GatewayTest, text: &str) {
     let (singles, (_, _, result), sent) =
         tokio::join!(singles, call(&test.app, "POST /devices", item), send(&app, ID, "held"));
     let is_explained = |message: &Value| {
-        [text, "could lose the write", "accept_loss", "did not run"]
+        [text, "could lose the write", "did not run, so try again in"]
             .iter()
             .all(|part| message.to_string().contains(part))
     };
@@ -108,7 +108,7 @@ async fn disable(test: &GatewayTest) {
 #[apply(simulated!)]
 async fn switch_onto_a_copy_holds_writes_until_the_device_arrives() {
     let test = switched_onto_copy(impatient).await;
-    assert_held(&test, "wait until it registers").await;
+    assert_held(&test, "has not been seen there").await;
     assert_eq!(faults::causes(&test.gateway), [""; 0]);
     test.app.twin(&device(ID)).await.unwrap();
     test.bed.run(place(ID, B)).await;
@@ -142,7 +142,7 @@ async fn accept_loss_takes_no_fallback() {
 #[apply(simulated!)]
 async fn leftover_takes_no_write_until_the_sighting_is_dismissed() {
     let test = seen_elsewhere().await;
-    assert_held(&test, "berth reconcile resolve").await;
+    assert_held(&test, "was last seen at").await;
     test.bed.berth(&format!("reconcile resolve {ID} --dismiss")).await;
     assert_written_at(&test, A).await;
     test.stop().await;
@@ -210,7 +210,7 @@ async fn copy_of_a_disabled_device_takes_no_write() {
     disable(&test).await;
     create_at(&test, B, ID).await;
     evacuate(&test, ID).await;
-    assert_held(&test, "enable the device").await;
+    assert_held(&test, "disabled or retired").await;
     test.stop().await;
 }
 
@@ -227,13 +227,16 @@ async fn disabled_device_without_a_copy_takes_twin_writes_at_the_source() {
 }
 
 #[apply(simulated!)]
-async fn held_message_says_that_its_way_out_ends_a_pause() {
+async fn advice_for_held_messages_says_that_it_ends_a_pause() {
     let test = GatewayTest::with_settings(impatient).await;
     test.bed.seed_and_assign("a-", A, 1).await;
     test.bed.berth(&format!("migrate create {ID} --to {B} --automatic")).await;
     wait_until("the member is redirected", async || test.bed.enrolled_hub(ID).await == B).await;
     test.bed.berth("migrate pause 1").await;
     let sent = send(&connect(&test.gateway).await, ID, "held").await;
-    assert_rejected(sent, Condition::Timeout, "--accept QUEUED_MESSAGES`, which also ends the pause");
+    assert_rejected(sent, Condition::Timeout, "which is not connected");
+    let status = test.bed.berth("migrate status 1").await;
+    let is_advice = |line: &str| line.contains("held messages") && line.contains("which also ends the pause");
+    assert!(status.lines().any(is_advice), "{status}");
     test.stop().await;
 }

@@ -1,8 +1,10 @@
 //! Tests single lookups that read through to Azure under default settings, and their answers when Azure is unavailable.
 
+use std::time::Duration;
+
 use berth_sim::{apply, simulated};
 
-use crate::bed::helpers::A;
+use crate::bed::helpers::{A, units};
 use crate::bed::{AzureBed, DPS, SCOPE, emulator, fail};
 
 const ID: &str = "unit-000000";
@@ -40,4 +42,20 @@ async fn lookup_command_prints_the_doubt_about_a_stored_status() {
         let (code, output) = bed.try_berth(&format!("lookup {ID} --output {format}")).await;
         assert!(code == 1 && output.contains("unverified") && output.contains("503"), "{code} {output}");
     }
+}
+
+#[apply(simulated!)]
+async fn unknown_ids_hide_no_new_device_while_dps_is_idle() {
+    let bed = AzureBed::realistic().await;
+    bed.seed("unit-", A, 10).await;
+    bed.pass_minutes(1, 10).await;
+    for device in units(10) {
+        for n in 0..9 {
+            let error = bed.client.lookup(&format!("old-{device}-{n}"), None).await.unwrap_err();
+            assert!(error.is_not_found(), "{error}");
+            tokio::time::sleep(Duration::from_secs(1) / 3).await;
+        }
+        bed.client.lookup(&device, None).await.unwrap();
+    }
+    assert_eq!(bed.throttled(), 0);
 }

@@ -5,7 +5,7 @@ use berth_proto::v1::{FollowRequest, MigrationPhase, OperationKind};
 use berth_sim::{apply, simulated};
 
 use super::{ID, hub_for, request};
-use crate::bed::helpers::{A, B, units};
+use crate::bed::helpers::{A, B, printed_commands, units};
 use crate::bed::{AzureBed, fail};
 use crate::ledger::apps::{Apps, Outcome, Payload, WAYS};
 use crate::ledger::{Ledger, Moment, home};
@@ -23,9 +23,24 @@ async fn redirected(flags: &str) -> AzureBed {
 async fn message_to_a_redirected_sleeper_is_refused() {
     let bed = redirected("").await;
     let problem = hub_for(&bed, request(OperationKind::Message)).await.unwrap_err();
-    assert!(problem.contains("migrations/1") && problem.contains("--accept QUEUED_MESSAGES"), "{problem}");
+    assert!(problem.ends_with("migrations/1 is moving the device, which is not connected"), "{problem}");
     let opted_in = FollowRequest { accept_loss: true, ..request(OperationKind::Message) };
     assert_eq!(hub_for(&bed, opted_in).await.unwrap(), A);
+    bed.stop().await;
+}
+
+#[apply(simulated!)]
+async fn status_counts_held_messages_until_its_advice_is_followed() {
+    let bed = redirected("").await;
+    for _ in 0..3 {
+        hub_for(&bed, request(OperationKind::Message)).await.unwrap_err();
+    }
+    let status = bed.berth("migrate status 1").await;
+    let line = status.lines().find(|line| line.contains("held messages 3 times")).expect(&status);
+    assert!(line.contains(ID), "{line}");
+    bed.berth(printed_commands(line)[0]).await;
+    assert_eq!(hub_for(&bed, request(OperationKind::Message)).await.unwrap(), A);
+    assert!(!bed.berth("migrate status 1").await.contains("held messages"));
     bed.stop().await;
 }
 

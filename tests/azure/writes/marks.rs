@@ -42,7 +42,9 @@ async fn with_two_identities() -> AzureBed {
 async fn mark_outlasts_an_election_and_the_own_record() {
     let bed = marked().await.restart().await;
     let problem = write_hub(&bed).await.unwrap_err();
-    assert!([A, B, "berth reconcile resolve"].iter().all(|text| problem.contains(text)), "{problem}");
+    assert!([A, B].iter().all(|text| problem.contains(text)), "{problem}");
+    let (_, diagnosis) = bed.try_berth(&format!("reconcile device {ID}")).await;
+    assert!(diagnosis.contains("berth reconcile resolve --dismiss"), "{diagnosis}");
     bed.hint(ID).await;
     write_hub(&bed).await.unwrap_err();
     bed.stop().await;

@@ -12,7 +12,7 @@ use berth_proto::v1::{
 };
 use berth_sim::{apply, simulated};
 
-use super::{ID, doubt, follow, hub_for, request, write_hub};
+use super::{ID, doubt, follow, hub_for, request, status_after_refusal, write_hub};
 use crate::bed::helpers::{A, B, units};
 use crate::bed::{AzureBed, DPS, HUBS, SCOPE};
 
@@ -30,7 +30,7 @@ async fn switched_onto_copy(flags: &str) -> AzureBed {
 }
 
 /// Starts with a rollback that cannot confirm its member, which is connected at the source.
-async fn rolling_back() -> AzureBed {
+pub(super) async fn rolling_back() -> AzureBed {
     let bed = AzureBed::with_individuals(1).await;
     bed.connect(ID, A).await;
     evacuate(&bed, "").await;
@@ -51,7 +51,7 @@ async fn only_writes_and_messages_are_held() {
     for kind in [OperationKind::Unspecified, OperationKind::Write, OperationKind::Message] {
         let problem = hub_for(&bed, request(kind)).await.unwrap_err();
         assert!(
-            [B, "migrations/1", "accept_loss", "roll back"].iter().all(|text| problem.contains(text)),
+            [B, "migrations/1", "has not been seen there"].iter().all(|text| problem.contains(text)),
             "{problem}"
         );
         assert_eq!(hub_for(&bed, FollowRequest { accept_loss: true, ..request(kind) }).await.unwrap(), B);
@@ -136,7 +136,7 @@ async fn straggler_is_held_until_its_migration_is_forgotten() {
     bed.berth("migrate complete 1 --stragglers 1").await;
     bed.reach(MigrationPhase::Completed).await;
     let bed = bed.restart().await;
-    assert!(write_hub(&bed).await.unwrap_err().contains("remove it"));
+    assert!(status_after_refusal(&bed).await.contains("remove those that are scrapped"));
     bed.berth("migrate forget 1 --accept LEFT_BEHIND").await;
     bed.within(10, async || doubt(&bed).await == Doubt::Unspecified).await;
     bed.finish_sweep().await;
@@ -147,7 +147,7 @@ async fn straggler_is_held_until_its_migration_is_forgotten() {
 #[apply(simulated!)]
 async fn completing_an_evacuation_from_a_lost_source_ends_the_doubt() {
     let bed = switched_onto_copy("--source-lost").await;
-    assert!(write_hub(&bed).await.unwrap_err().contains("complete the evacuation"));
+    assert!(status_after_refusal(&bed).await.contains("complete the evacuation"));
     bed.berth("migrate complete 1 --stragglers 1").await;
     bed.reach(MigrationPhase::Completed).await;
     bed.connect(ID, A).await;
@@ -259,7 +259,7 @@ async fn write_passes_if_berth_may_read_neither_dps_nor_the_hub() {
         DesiredScope { name: SCOPE.to_owned(), credential_ref: Some(String::new()), ..Default::default() };
     let desired = Some(DesiredTopology { scopes: vec![scope], ..Default::default() });
     bed.client.apply(ApplyRequest { desired, ..Default::default() }).await.unwrap();
-    assert!(write_hub(&bed).await.unwrap_err().contains("give its scope a credential"));
+    assert!(status_after_refusal(&bed).await.contains("give the scope a credential"));
     let bed = bed.without_hub_credentials().await;
     assert_eq!(write_hub(&bed).await.unwrap(), B);
     bed.stop().await;

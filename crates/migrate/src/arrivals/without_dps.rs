@@ -14,11 +14,11 @@ use berth_core::reconcile::{DriftSide, VerifyTrigger, expected_move};
 use berth_core::risk::{Affected, Risk, RiskKind};
 use berth_core::{Backoff, ChunkNo, DeviceId, HubNo, Mapping, MigrationNo};
 use berth_edge::tasks::{Task, Tasks};
-use berth_reconcile::{DriftAspect, Finding, Leader, QUERY_DEVICES_MAX, Term, has_dps};
+use berth_reconcile::{DriftAspect, Finding, HubRow, Leader, QUERY_DEVICES_MAX, Term, has_dps};
 use berth_store::machine::Snapshot;
 use tokio::task::AbortHandle;
 
-use crate::member::signs::{HubAnswer, HubRow, query_rows};
+use crate::member::signs::{HubAnswer, query_rows};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// The interval between passes. It doubles while no member moves.

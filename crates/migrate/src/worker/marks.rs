@@ -17,8 +17,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use berth_core::risk::RiskKinds;
 use berth_core::{DeviceId, HubNo};
+use berth_reconcile::HubRow;
 
-use crate::member::signs::HubRow;
 use crate::members::PendingMember;
 
 /// The marks of one migration's members, by chunk and position.

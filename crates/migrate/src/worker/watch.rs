@@ -10,14 +10,14 @@ use berth_core::HubNo;
 use berth_core::hop::Health;
 use berth_core::member_check::{KnownHubs, MoveState};
 use berth_core::reconcile::DPS_LAG_MS;
-use berth_reconcile::{QUERY_DEVICES_MAX, millis};
+use berth_reconcile::{HubRow, QUERY_DEVICES_MAX, millis};
 
 use super::Context;
 use super::blocked::BlockedMembers;
 use super::mover::Mover;
 use super::pass::MemberPass;
 use super::select::BATCH_MAX;
-use crate::member::signs::{HubAnswer, HubRow, query_rows};
+use crate::member::signs::{HubAnswer, query_rows};
 use crate::members::PendingMember;
 use crate::nudge::NudgeNeed;
 use crate::status::quota_waits::Quota;

@@ -100,6 +100,19 @@ impl<T: Field> Field for Option<T> {
     }
 }
 
+/// Only `true` is sent, so a key that an older node omits is `false`.
+impl Field for bool {
+    fn write(&self, metadata: &mut ErrorMetadata, key: &str) {
+        if *self {
+            metadata.set(key, self);
+        }
+    }
+
+    fn read(metadata: &ErrorMetadata, key: &str) -> Option<Self> {
+        Some(metadata.has(key))
+    }
+}
+
 impl Field for Duration {
     fn write(&self, metadata: &mut ErrorMetadata, key: &str) {
         metadata.set(key, self.as_millis());

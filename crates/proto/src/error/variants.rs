@@ -16,7 +16,7 @@ error_table! {
     ApiError except Invalid | Rejected | BatchRefused | NoHub | OutcomeUnknown | Simple | TlsFailed | Foreign;
 
     // Azure
-    Unavailable, DeviceUnverified: Unverified { device, problem, retry_after as "retry_after_ms" }
+    Unavailable, DeviceUnverified: Unverified { device, problem, retry_after as "retry_after_ms", is_held as "held" }
     FailedPrecondition, DeviceNotAdopted: NotAdopted { device, hub, drift, remember_for as "remember_for_ms" }
     ResourceExhausted, BudgetSpent: BudgetSpent { place as "name", per_minute, retry_after as "retry_after_ms" }
     NotFound, RegistrationUnknown: RegistrationUnknown { registration, scope }

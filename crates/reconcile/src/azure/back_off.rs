@@ -83,6 +83,7 @@ fn to_message((key, remaining): (BudgetKey, Duration)) -> Option<BackOff> {
         BudgetKey::Registrations(_)
         | BudgetKey::Reports(_)
         | BudgetKey::HubReports(_)
+        | BudgetKey::TwinReports(_)
         | BudgetKey::StampReports(..)
         | BudgetKey::StampReadThrough(..)
         | BudgetKey::ReadThrough(_)
@@ -91,6 +92,7 @@ fn to_message((key, remaining): (BudgetKey, Duration)) -> Option<BackOff> {
         | BudgetKey::Placements(_)
         | BudgetKey::EarlyReads(_)
         | BudgetKey::SecondReadings(_)
+        | BudgetKey::WritePolls(_)
         | BudgetKey::Grants(_)
         | BudgetKey::Disconnects(_)
         | BudgetKey::Writes(_) => {

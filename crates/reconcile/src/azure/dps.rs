@@ -11,7 +11,7 @@ use super::api::{EnrollmentRecord, RegistrationRecord, SkippedWrites, WriteMetho
 use super::gate::{BudgetStatus, DPS_OPERATIONS, Gate, Priority};
 use super::listing::{Cursor, EnrollmentRow, GROUPS_MAX, GroupRow, RegistrationRow};
 use super::pages::Pages;
-use crate::node::budget::BudgetKey;
+use crate::node::budget::{BudgetKey, ReportRank, Reporter};
 use crate::outcome::QueryResult;
 
 const GET_REGISTRATION: &str = "get registration";
@@ -40,6 +40,16 @@ impl Azure {
     /// Fails if [`Self::registration`] cannot be charged now. Charges nothing.
     pub(crate) fn check_registration_budget(&self, scope: &Scope, priority: Priority) -> QueryResult<()> {
         self.registration_gate(scope, priority)?.check(GET_REGISTRATION, DPS_OPERATIONS)
+    }
+
+    /// Returns true if a held write's check may read a registration now.
+    pub(crate) fn admit_write_poll(&self, scope: &Scope) -> bool {
+        // A restoration of twins leaves nothing over for hours, and only DPS shows that an IoT Edge device has arrived.
+        // It leaves a second of the budget spare, and a move leaves none, so these reads go between the two.
+        let half_second = self.node.quotas.scope_rate(scope).div_ceil(120);
+        let allowance = Gate::new(self, scope.name.as_str(), self.node.quotas.write_poll_bucket(scope));
+        self.check_registration_budget(scope, Priority::Report(ReportRank::Last)).is_ok()
+            || (self.dps_gate(scope).time_until_spare(half_second) == Ok(None) && allowance.reserve().is_ok())
     }
 
     /// Reads a whole registration record. Returns `None` if DPS has none.
@@ -166,10 +176,14 @@ impl Azure {
     }
 
     fn registration_gate<'a>(&'a self, scope: &'a Scope, priority: Priority) -> QueryResult<Gate<'a>> {
-        if let Priority::ReadThrough(reporter) = priority {
-            let share = (BudgetKey::ReadThrough(scope.no), self.node.quotas.read_through_rate(scope));
-            return self.dps_gate(scope).with_share(GET_REGISTRATION, DPS_OPERATIONS, share, reporter);
-        }
-        self.dps_gate(scope).with_report_share(GET_REGISTRATION, DPS_OPERATIONS, priority)
+        let gate = self.dps_gate(scope);
+        let reporter = match priority {
+            Priority::Lookup if gate.has_surplus(DPS_OPERATIONS) => return Ok(gate),
+            Priority::Lookup => Reporter::Fleet,
+            Priority::ReadThrough(reporter) => reporter,
+            _ => return gate.with_report_share(GET_REGISTRATION, DPS_OPERATIONS, priority),
+        };
+        let share = (BudgetKey::ReadThrough(scope.no), self.node.quotas.read_through_rate(scope));
+        gate.with_share(GET_REGISTRATION, DPS_OPERATIONS, share, reporter)
     }
 }

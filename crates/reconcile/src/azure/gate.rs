@@ -36,6 +36,8 @@ pub enum Priority {
     Report(ReportRank),
     /// Like `Immediate`, within the share of read-through.
     ReadThrough(Reporter),
+    /// Like `ReadThrough`, but the call first takes budget that no other work wants.
+    Lookup,
     /// The call may use the reserve for reports, and waits for up to 15 seconds.
     Urgent,
     /// The call leaves the reserve for reports, and waits for up to 15 seconds.
@@ -260,6 +262,11 @@ impl<'a> Gate<'a> {
         matches!(self.with_budgets(admit), Ok(Ok(_)))
     }
 
+    /// See [`Budgets::has_surplus`].
+    pub(super) fn has_surplus(&self, count: u64) -> bool {
+        self.with_budgets(|budgets, now_ms| budgets.has_surplus(self.rates[0], count, now_ms)) == Ok(true)
+    }
+
     /// Returns true if half of the reports' share would remain after `count` operations. For a stamp, only its own part counts.
     pub(crate) fn has_spare_report_share(&self, reporter: Reporter, count: u64) -> bool {
         let Some(share) = report_share(self.rates[0]) else { return false };
@@ -276,6 +283,24 @@ impl<'a> Gate<'a> {
     pub fn is_nearly_spent(&self) -> bool {
         let (_, per_minute) = self.rates[0];
         matches!(self.time_until_spare(per_minute.div_ceil(60)), Ok(Some(_)))
+    }
+
+    /// Waits until the budget is not nearly spent, so that the caller goes after every move. Returns false at the
+    /// monotonic `deadline`.
+    pub async fn wait_behind_moves(&self, deadline: Duration) -> bool {
+        let clock = &self.azure.node.clock;
+        let (_, per_minute) = self.rates[0];
+        let half_operation = Duration::from_millis(30_000_u64.div_ceil(per_minute.max(1))).min(WAIT_STEP);
+        while clock.monotonic() < deadline {
+            // The caller is charged later. Without a pause, all its concurrent tasks would start on the same spare operations.
+            if !self.has_leftover(1) {
+                clock.sleep(half_operation).await;
+            }
+            if !self.is_nearly_spent() {
+                return true;
+            }
+        }
+        false
     }
 
     /// Keeps background work to a small share of a DPS budget that these moves may need. Fails if that share is spent.

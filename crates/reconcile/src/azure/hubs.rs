@@ -16,7 +16,7 @@ use super::errors::{AzureApiError, classify_hub_error, hub_refusal, unless_missi
 use super::gate::{BudgetStatus, Gate, Priority};
 use super::listing::IdentityRow;
 use super::pages::Pages;
-use crate::node::budget::{BudgetKey, Rate, millis};
+use crate::node::budget::{BudgetKey, Rate, ReportRank, Reporter, millis};
 use crate::outcome::{FailureCause, HubRefusal, QueryError, QueryResult};
 
 const GET_IDENTITY: &str = "get identity";
@@ -158,6 +158,17 @@ impl Azure {
         self.check_credential(hub).await?;
         let id = azure_id(device)?;
         self.twin_gate(hub).call(GET_TWIN, priority, || self.access.api.twin(&hub.name, &id)).await
+    }
+
+    /// Fails if a held write's check cannot read a twin now. Like a report, it goes first for half of the budget.
+    pub(crate) fn write_check_gate<'a>(&'a self, hub: &'a Hub) -> QueryResult<Gate<'a>> {
+        let priority = Priority::Report(ReportRank::First(Reporter::Fleet));
+        self.twin_gate(hub).with_report_share(GET_TWIN, 1, priority)
+    }
+
+    /// Pays for such a read, which then has [`Priority::Charged`].
+    pub(crate) async fn charge_write_check(&self, hub: &Hub) -> QueryResult<()> {
+        self.write_check_gate(hub)?.acquire(GET_TWIN, 1, Priority::Immediate).await
     }
 
     /// Returns true if the hub answers that it has no such twin. It uses only budget that is spare now.

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use berth_core::limits::{HUB_PERCENT, QuotaConfig, hub_units};
 use berth_core::token_bucket::{RefillRate, TokenBucket};
-use berth_core::{Hub, HubNo, Scope, ScopeNo, StampNo, Tier};
+use berth_core::{Backoff, Hub, HubNo, Scope, ScopeNo, StampNo, Tier};
 
 /// Per unit, in tiers F1 to S1: 160 KB, metered in steps of 4 KB.
 const METHODS_PER_SECOND: u64 = 40;
@@ -36,8 +36,12 @@ const STAMP_RESERVE_MIN: u64 = 2 * OPERATIONS_MAX;
 const EARLY_READS_ONE_IN: u32 = 100;
 /// While reports need the budget, one second reading may start for this many operations. It costs two of them.
 const SECOND_READINGS_ONE_IN: u64 = 20;
-/// The share of a scope's budget that read-through may use.
+/// While no budget is left over, the checks of held writes may use one in this many operations.
+const WRITE_POLLS_ONE_IN: u64 = 20;
+/// The share of a scope's budget that read-through may use while other work needs the rest.
 const READ_THROUGH_PERCENT: u64 = 20;
+/// Beyond its share, a lookup leaves this much refill on top of what the backlog needs. That is two of the backlog's rounds.
+const BACKLOG_LEAD_MS: u64 = 400;
 /// The share of a scope's budget that clients may be granted for direct DPS calls.
 const GRANTS_PERCENT: u64 = 10;
 /// Lifetime of a grant. All valid grants add up to one minute of the scope's budget. Clients use them only
@@ -52,6 +56,8 @@ const FIRST_TERM_MS: u32 = 1_000;
 const WARM_UP_MS: u64 = 3_000;
 /// Back-off after throttling without `Retry-After`.
 const THROTTLED_DEFAULT: Duration = Duration::from_secs(10);
+/// The same for twins. Apps' writes wait for these reads, so a single 429 must cost little.
+const TWIN_PAUSES: Backoff = Backoff::new(THROTTLED_MIN, THROTTLED_DEFAULT);
 /// Lower bound for `Retry-After`.
 const THROTTLED_MIN: Duration = Duration::from_secs(1);
 /// Upper bound for `Retry-After`.
@@ -79,6 +85,8 @@ pub enum BudgetKey {
     Reports(ScopeNo),
     /// The same for a hub's registry budget.
     HubReports(HubNo),
+    /// The same for a hub's twin budget. The checks of held writes use it.
+    TwinReports(HubNo),
     /// The part of `Reports` that one stamp owns. This bucket starts full in every term.
     StampReports(ScopeNo, Reporter),
     /// The same for `ReadThrough`.
@@ -87,7 +95,9 @@ pub enum BudgetKey {
     EarlyReads(ScopeNo),
     /// The second readings of devices without a record, while other reports need the budget.
     SecondReadings(ScopeNo),
-    /// The part of a scope's budget that read-through may use.
+    /// The reads of records for held writes, while no budget is left over.
+    WritePolls(ScopeNo),
+    /// The part of a scope's budget that read-through may use beside other work.
     ReadThrough(ScopeNo),
     /// The part of a scope's budget for checks of devices that show no sign of a move.
     Polls(ScopeNo),
@@ -120,6 +130,10 @@ impl Quotas {
 
     pub(crate) fn second_reading_bucket(&self, scope: &Scope) -> Rate {
         (BudgetKey::SecondReadings(scope.no), self.scope_rate(scope).div_ceil(SECOND_READINGS_ONE_IN))
+    }
+
+    pub(crate) fn write_poll_bucket(&self, scope: &Scope) -> Rate {
+        (BudgetKey::WritePolls(scope.no), self.scope_rate(scope).div_ceil(WRITE_POLLS_ONE_IN))
     }
 
     fn grant_rate(&self, scope: &Scope) -> u64 {
@@ -162,11 +176,12 @@ impl Quotas {
 /// A bucket and its operations per minute.
 pub type Rate = (BudgetKey, u64);
 
-/// Returns the part of a budget for which reports have priority. Reports use only DPS and registry budgets.
+/// Returns the part of a budget for which reports have priority.
 pub(crate) fn report_share((key, per_minute): Rate) -> Option<Rate> {
     let share = match key {
         BudgetKey::Scope(no) => BudgetKey::Reports(no),
         BudgetKey::Hub(no) => BudgetKey::HubReports(no),
+        BudgetKey::HubTwins(no) => BudgetKey::TwinReports(no),
         _ => return None,
     };
     Some((share, per_minute / u64::from(REPORTS_ONE_IN)))
@@ -214,7 +229,7 @@ impl BudgetKey {
     /// The buckets for reports refill more slowly than that of the whole budget, but have the same capacity.
     fn refill_rate(self, per_minute: u64, burst_ms: u32) -> RefillRate {
         let burst_ms = match self {
-            Self::Reports(_) | Self::HubReports(_) => burst_ms * REPORTS_ONE_IN,
+            Self::Reports(_) | Self::HubReports(_) | Self::TwinReports(_) => burst_ms * REPORTS_ONE_IN,
             Self::EarlyReads(_) => burst_ms * EARLY_READS_ONE_IN,
             Self::HubQueries(_) => return RefillRate::new(per_minute, burst_ms, PLAN_QUERIES_MAX),
             _ => burst_ms,
@@ -237,10 +252,12 @@ impl BudgetKey {
             | Self::Disconnects(_)
             | Self::Reports(_)
             | Self::HubReports(_)
+            | Self::TwinReports(_)
             | Self::StampReports(..)
             | Self::StampReadThrough(..)
             | Self::EarlyReads(_)
             | Self::SecondReadings(_)
+            | Self::WritePolls(_)
             | Self::ReadThrough(_)
             | Self::Polls(_)
             | Self::Sweeps(_)
@@ -265,6 +282,7 @@ pub struct Budgets {
     buckets: BTreeMap<BudgetKey, TokenBucket>,
     /// The time at which each back-off ends.
     throttled_until_ms: BTreeMap<BudgetKey, u64>,
+    twin_pauses: BTreeMap<HubNo, Backoff>,
     started_ms: u64,
     started_empty: bool,
 }
@@ -365,6 +383,15 @@ impl Budgets {
         self.throttled_for(key, now_ms).or(wait).map_or(Ok(()), Err)
     }
 
+    /// Returns true if `operations` can be paid from budget that even the backlog leaves unused.
+    ///
+    /// A budget that is too small to tell the two apart has none. A flood of unknown IDs would take each token first.
+    pub fn has_surplus(&self, (key, per_minute): Rate, operations: u64, now_ms: u64) -> bool {
+        let capacity = key.refill_rate(per_minute, BURST_MS).capacity();
+        let lead = (per_minute * BACKLOG_LEAD_MS).div_ceil(60_000);
+        self.left(key, per_minute, now_ms).0 >= (capacity * 3).div_ceil(4) + operations + lead
+    }
+
     /// Returns the buckets besides `budget` from which a report can be paid now, without charging them. There are none
     /// while the budget has leftover tokens.
     pub fn admit_report(
@@ -423,8 +450,23 @@ impl Budgets {
         if let Some(bucket) = self.buckets.get_mut(&key) {
             bucket.clear();
         }
+        let pause = retry_after.unwrap_or_else(|| self.default_pause(key, now_ms));
         // Callers treat a zero delay as a permanent failure.
-        self.extend_back_off(key, retry_after.unwrap_or(THROTTLED_DEFAULT).max(THROTTLED_MIN), now_ms)
+        self.extend_back_off(key, pause.max(THROTTLED_MIN), now_ms)
+    }
+
+    fn default_pause(&mut self, key: BudgetKey, now_ms: u64) -> Duration {
+        let BudgetKey::HubTwins(hub) = key else { return THROTTLED_DEFAULT };
+        // The calls that were in flight together are no repeats. Eight of them would reach the longest pause at once.
+        if let Some(remaining) = self.throttled_for(key, now_ms) {
+            return remaining;
+        }
+        let pauses = self.twin_pauses.entry(hub).or_insert(TWIN_PAUSES);
+        if self.throttled_until_ms.get(&key).is_none_or(|end_ms| now_ms >= end_ms + millis(THROTTLED_DEFAULT))
+        {
+            pauses.reset();
+        }
+        pauses.next_delay()
     }
 
     /// Makes a back-off last for at least `pause`, and returns its length.

@@ -46,6 +46,14 @@ impl<K: Clone + Eq + Hash, V: Clone> EpochCache<K, V> {
         by_age.retain(|_, device| by_device.contains_key(device));
     }
 
+    /// Returns the values that have not expired, oldest first.
+    pub(crate) fn iter(&self, now_ms: u64) -> impl Iterator<Item = (&K, &V)> {
+        self.entries.by_age.values().filter_map(move |device| {
+            let entry = self.entries.get(device)?;
+            (entry.from_ms..entry.until_ms).contains(&now_ms).then_some((device, &entry.value))
+        })
+    }
+
     /// Returns the value for `epoch` with its remaining lifetime. A value is invalid if the clock has gone
     /// back past its insertion.
     pub fn get(&self, device: &K, epoch: Epoch, now_ms: u64) -> Option<(V, Duration)> {

@@ -9,6 +9,7 @@ use futures_util::future::join_all;
 use super::Verifier;
 use super::check::Check;
 use crate::azure::gate::Priority;
+use crate::node::budget::ReportRank;
 use crate::outcome::{FailureCause, QueryError, QueryResult};
 
 pub(super) const HUB_WAIT_MAX: Duration = Duration::from_secs(2);
@@ -102,6 +103,9 @@ impl Verifier {
     async fn read_twin(&self, hub: &Hub, device: &DeviceId, priority: Priority) -> QueryResult<HubFact> {
         match self.term.azure.twin_fact(hub, device, priority).await {
             Err(error) if error.cause.is_closed_hub() => {
+                // A held write's check has paid only the twin budget.
+                let is_unpaid = priority == Priority::Charged;
+                let priority = if is_unpaid { Priority::Report(ReportRank::Last) } else { priority };
                 self.term.azure.registry_fact(hub, device, priority).await
             }
             result => result,

@@ -39,7 +39,7 @@ pub(super) fn priority_of(
     match (trigger, mapping) {
         (VerifyTrigger::Report, Some(mapping)) => Priority::Report(report_rank(snapshot, mapping)),
         (VerifyTrigger::Reconcile, _) => Priority::Report(ReportRank::First(reporter_of(snapshot, mapping))),
-        (VerifyTrigger::Lookup, _) => Priority::ReadThrough(Reporter::Fleet),
+        (VerifyTrigger::Lookup, _) => Priority::Lookup,
         (VerifyTrigger::Report, None)
         | (VerifyTrigger::Background | VerifyTrigger::Revocation | VerifyTrigger::Poll, _) => {
             Priority::Immediate

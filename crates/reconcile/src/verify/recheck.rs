@@ -80,7 +80,12 @@ impl Verifier {
                     None => return Ok(false),
                 },
             };
-            Err(ApiError::Unverified { device: device.to_string(), problem, retry_after: RETRY_DELAY })
+            Err(ApiError::Unverified {
+                device: device.to_string(),
+                problem,
+                retry_after: RETRY_DELAY,
+                is_held: false,
+            })
         })
     }
 }

@@ -1,29 +1,29 @@
 //! Decides whether a twin write or a message may go to a mapping that is in doubt, and a message to a device that is leaving.
 //!
-//! The twin at the mapped hub decides, and then DPS. Both reads use only the budget that moves and reports leave over.
-//! A pass settles no member.
+//! The twin at the mapped hub decides, and then DPS. A pass settles no member.
+
+mod findings;
+mod reads;
+mod refusal;
 
 use std::time::Duration;
 
-use berth_core::doubt::{CONNECTION_LAG_MS, Doubt};
+use berth_core::doubt::Doubt;
 use berth_core::reconcile::{DRIFT_TTL_MS, Evidence, HubFact, ObservedIdentity, Source, VerifyTrigger};
-use berth_core::risk::RiskKind;
-use berth_core::{DeviceId, Epoch, Hub, HubNo, Mapping, Timestamp};
-use berth_io::shell;
-use berth_proto::convert::migration_name;
+use berth_core::{DeviceId, Epoch, Hub, Mapping, Timestamp};
 use berth_proto::error::ApiError;
-use berth_proto::follow::{DEFAULT_DELAY, DELAY_MIN, MOVE_GRACE_PERIOD, scale_delay};
+use berth_proto::follow::MOVE_GRACE_PERIOD;
 use berth_store::machine::Snapshot;
 use futures_util::future::BoxFuture;
 
+use self::refusal::changed_mapping;
 use super::Verifier;
 use super::device::VERIFY_WAIT_MAX;
 use super::singleflight::{FlightKind, FlightRole};
-use crate::azure::gate::Priority;
-use crate::node::budget::{ReportRank, millis};
+use crate::node::budget::millis;
 use crate::node::directory::{has_dps, served_scope};
 use crate::outcome::{Finding, overloaded_error};
-use crate::term::held_writes::WriteCheck;
+use crate::term::held_writes::{Unread, UnreadCause, WriteCheck};
 
 /// A DPS that hangs delays a refusal by this time.
 const DPS_WAIT_MAX: Duration = Duration::from_secs(1);
@@ -31,9 +31,6 @@ const ARRIVAL_POLL_MIN: Duration = Duration::from_millis(250);
 const LEAVING_TTL: Duration = Duration::from_secs(1);
 /// A copy that is created within this time after a check can take a write.
 const NO_COPY_TTL: Duration = Duration::from_secs(2);
-/// A message to a device without recent activity waits only for this part of the usual time.
-const IDLE_IMPATIENCE: u32 = 6;
-const RETRY_AFTER_MAX: Duration = Duration::from_secs(60);
 
 impl Verifier {
     /// Fails with [`ApiError::Unverified`] unless the hub of the mapping at `epoch` can take a write.
@@ -54,36 +51,15 @@ impl Verifier {
                 check = self.share_write_check(device, &mapping, check).await?;
             }
             // The check may have ended a mark or moved the mapping, and a rollback may have begun meanwhile.
-            let newest = self.doubted(device, epoch, is_message)?.map(|(_, doubt)| doubt);
-            let Some(doubt) = newest.filter(|newest| !check.passes || *newest != doubt) else {
-                self.term.metrics.record_doubted_write("passed");
-                return Ok(());
-            };
-            self.term.metrics.record_doubted_write("held");
-            let mut age = Duration::from_millis(now_ms.saturating_sub(doubt.since().0));
-            // In a long move, a device that was just redirected is disconnected for seconds. Its message should wait.
-            if let Doubt::Leaving { .. } = doubt
-                && let Some(redirected_for) = self.redirected_for(device, &mapping)
-            {
-                age = age.min(redirected_for);
+            match self.doubted(device, epoch, is_message)? {
+                Some((_, newest)) if newest != doubt => Err(changed_mapping(device)),
+                Some(_) if !check.passes => {
+                    self.term.held_writes.lock().count_refusal(device, epoch, check, now_ms);
+                    Err(self.refusal(device, &mapping, &check))
+                }
+                _ => Ok(()),
             }
-            // It is probably asleep, and its message would stall a sender that sends one at a time.
-            if matches!(doubt, Doubt::Leaving { .. }) && check.is_idle {
-                age *= IDLE_IMPATIENCE;
-            }
-            let retry_after =
-                if check.is_postponed { DEFAULT_DELAY } else { scale_delay(DEFAULT_DELAY, age) };
-            Err(ApiError::Unverified {
-                device: device.to_string(),
-                problem: describe(&self.term.directory.newest(), device, &mapping, doubt),
-                retry_after: retry_after.min(RETRY_AFTER_MAX),
-            })
         })
-    }
-
-    fn redirected_for(&self, device: &DeviceId, mapping: &Mapping) -> Option<Duration> {
-        let destination = self.term.directory.newest().migrations().hub_to_register_at(mapping)?;
-        Some(self.term.cache.enrollment(device, mapping.epoch, destination)?.1)
     }
 
     /// Returns `None` if the mapping is not in doubt. Fails if it is no longer at `epoch`.
@@ -96,8 +72,7 @@ impl Verifier {
         let snapshot = self.term.directory.newest();
         let Some(mapping) = snapshot.device(device).ok().flatten().filter(|mapping| mapping.epoch == epoch)
         else {
-            let problem = "its mapping has just changed".to_owned();
-            return Err(ApiError::Unverified { device: device.to_string(), problem, retry_after: DELAY_MIN });
+            return Err(changed_mapping(device));
         };
         // If Berth may read neither DPS nor the hub, nothing could end a hold. The device counts as one without DPS.
         let hub = mapping.hub.and_then(|no| snapshot.topology().hub(no));
@@ -120,7 +95,8 @@ impl Verifier {
         last: WriteCheck,
     ) -> Result<WriteCheck, ApiError> {
         let _permit = self.term.waiting.try_acquire().map_err(|_| overloaded_error())?;
-        let postponed = WriteCheck { is_postponed: true, ..last };
+        let busy = Unread { hub: mapping.hub, cause: UnreadCause::Busy, ready_ms: Some(0) };
+        let postponed = WriteCheck { unread: Some(busy), ..last };
         let mut receiver =
             match self.write_flights.join((device.clone(), mapping.epoch, last.doubt), FlightKind::Call) {
                 FlightRole::Full => return Ok(postponed),
@@ -144,70 +120,91 @@ impl Verifier {
     }
 
     async fn check_write(&self, device: &DeviceId, mapping: &Mapping, last: WriteCheck) -> WriteCheck {
-        let snapshot = self.term.directory.newest();
-        let hub = mapping.hub.and_then(|no| snapshot.topology().hub(no));
-        let is_postponed = !hub.is_some_and(|hub| self.has_twin_budget(hub));
-        let mut check = WriteCheck { is_postponed, ..last };
-        if !is_postponed && hub.is_some_and(|hub| self.may_read_twin(hub, last)) {
-            let fact = self.read_for_doubt(mapping.hub, device).await;
-            check.passes = self.shows_device(device, mapping, last.doubt, fact).await;
-            check.has_twin = fact.is_answer().then_some(fact != HubFact::Lacks).or(last.has_twin);
-            let now = Timestamp(self.term.clock.now_ms());
-            let recently = Timestamp(now.0.saturating_sub(CONNECTION_LAG_MS));
-            check.is_idle = matches!(fact, HubFact::Has(_)) && !fact.is_used_since(Some(recently));
-            // A hub without a copy refuses the write itself until the device arrives. A cached refusal would hide a late
-            // arrival, and a sleeper can be awake for only seconds.
-            if let Doubt::Switched { since, .. } = last.doubt
-                && fact == HubFact::Lacks
-                && now.0 >= since.0 + millis(MOVE_GRACE_PERIOD)
-            {
-                return WriteCheck { passes: true, until_ms: now.0 + millis(NO_COPY_TTL), ..check };
-            }
+        let mut check = self.check_twins(device, mapping, last).await;
+        if check.passes {
+            return check;
         }
         // DPS has probably just created this identity. A hub can show its first activity five minutes late, or never.
-        let has_appeared = (last.has_twin, check.has_twin) == (Some(false), Some(true));
+        let has_appeared = (last.has_twin(), check.has_twin()) == (Some(false), Some(true));
         let now_ms = self.term.clock.now_ms();
-        let is_sleeper = matches!(last.doubt, Doubt::Leaving { .. }) && check.has_twin != Some(false);
-        if !check.passes
-            && !is_sleeper
+        let is_sleeper = matches!(last.doubt, Doubt::Leaving { .. }) && check.has_twin() != Some(false);
+        if !is_sleeper
             && (has_appeared || now_ms >= last.next_dps_ms)
             && let Some(finding) = self.poll_for_write(device, mapping.epoch).await
         {
             check.next_dps_ms = now_ms + DRIFT_TTL_MS;
             // In a rollback the device can still leave, and a marked device's record has always named the mapped hub.
             let is_switch = matches!(last.doubt, Doubt::Switched { .. }) && mapping.standing_mark().is_none();
-            check.passes = finding == Finding::Confirmed && is_switch;
+            if finding == Finding::Confirmed && is_switch {
+                return WriteCheck { passes: true, until_ms: 0, ..check };
+            }
         }
-        if check.passes {
-            check.until_ms = 0;
-        } else if !is_postponed {
+        // A stored refusal makes the next read a repeat, which needs the allowance. One 429 could then hold a device for minutes.
+        if !check.unread.is_some_and(Unread::is_postponed) {
             check.until_ms = now_ms + millis(refusal_ttl(&mut check, now_ms));
+        }
+        if let Some(Unread { cause: UnreadCause::Failed, ready_ms, .. }) = &mut check.unread {
+            *ready_ms = ready_ms.and(Some(check.until_ms));
         }
         check
     }
 
-    fn has_twin_budget(&self, hub: &Hub) -> bool {
-        !self.term.azure.has_credential(hub) || self.term.azure.twin_gate(hub).has_leftover(1)
+    /// The first read stands for the write itself, which would have used a daily message too. So does one that passes.
+    /// All others share an allowance.
+    async fn check_twins(&self, device: &DeviceId, mapping: &Mapping, last: WriteCheck) -> WriteCheck {
+        let snapshot = self.term.directory.newest();
+        let Some(hub) = mapping.hub.and_then(|no| snapshot.topology().hub(no)) else { return last };
+        let is_repeat = last.until_ms != 0;
+        let mut check = WriteCheck { unread: None, ..last };
+        if is_repeat && let Err(unread) = self.charge_repeat(hub, device, last.doubt) {
+            return WriteCheck { unread: Some(unread), ..last };
+        }
+        check.unread = self.read_twins(hub, device, mapping, &mut check).await.err();
+        let is_postponed = check.unread.is_some_and(Unread::is_postponed);
+        let mut held = self.term.held_writes.lock();
+        if is_repeat && (is_postponed || (check.passes && check.until_ms == 0)) {
+            held.refund_repeat(hub.no);
+        }
+        if check.unread.is_none() {
+            held.sleepers.record_read(hub.no, device, check.passes);
+        }
+        check
     }
 
-    /// The first read stands for the write itself, which would have used a daily message too. Repeats share an allowance.
-    fn may_read_twin(&self, hub: &Hub, last: WriteCheck) -> bool {
-        let daily_messages = self.term.quotas.0.daily_messages(hub);
-        last.until_ms == 0
-            || self.term.held_writes.lock().charge_repeat(hub.no, daily_messages, self.term.clock.now_ms())
-    }
-
-    /// Returns true if `fact`, which is from the mapped hub, lets a write pass.
-    async fn shows_device(&self, device: &DeviceId, mapping: &Mapping, doubt: Doubt, fact: HubFact) -> bool {
+    /// Adds to `check` what the twins show.
+    async fn read_twins(
+        &self,
+        hub: &Hub,
+        device: &DeviceId,
+        mapping: &Mapping,
+        check: &mut WriteCheck,
+    ) -> Result<(), Unread> {
+        let target = self.working_target(check.doubt);
+        // While the target throttles Berth, each retry for a connected device would spend a message of the source in vain.
+        if let Some(target) = &target
+            && check.answer.is_some_and(|(fact, _)| fact.is_connected())
+        {
+            self.check_twin_budget(target)?;
+        }
+        let fact = self.read_for_write(hub, device).await?;
         let now = Timestamp(self.term.clock.now_ms());
-        match doubt {
-            Doubt::Switched { since, .. } => fact.is_active_since(since, now),
-            // A connected device gets the write at once. If it then leaves, it takes the value along.
-            Doubt::Returning { target, .. } => {
-                mapping.hub != Some(target)
-                    && fact.is_connected()
-                    && self.is_absent_from(target, device).await
+        check.answer = fact.is_answer().then_some((fact, now.0)).or(check.answer);
+        check.passes = match check.doubt {
+            // A hub without a copy refuses the write itself until the device arrives. A cached refusal would hide a late
+            // arrival, and a sleeper can be awake for only seconds.
+            Doubt::Switched { since, .. }
+                if fact == HubFact::Lacks && now.0 >= since.0 + millis(MOVE_GRACE_PERIOD) =>
+            {
+                (check.passes, check.until_ms) = (true, now.0 + millis(NO_COPY_TTL));
+                return Ok(());
             }
+            Doubt::Switched { since, .. } => fact.is_active_since(since, now),
+            Doubt::Returning { target, .. } if hub.no == target || !fact.is_connected() => false,
+            // A connected device gets the write at once. If it then leaves, it takes the value along.
+            Doubt::Returning { .. } => match &target {
+                Some(target) => self.read_for_write(target, device).await? == HubFact::Lacks,
+                None => true,
+            },
             Doubt::Leaving { migration, .. } => match fact {
                 // The hub refuses the message, and the app's report then finds the device. But a hub can hide the twin of
                 // a device that Berth has disconnected, and would queue its message.
@@ -222,27 +219,31 @@ impl Verifier {
             // The write passes because the mark ends.
             Doubt::Marked(_) => {
                 let mut evidence = Evidence::default();
-                mapping.hub.into_iter().for_each(|hub| evidence.add_hub(hub, Source::Twin, fact));
+                evidence.add_hub(hub.no, Source::Twin, fact);
                 drop(self.update_mark((device, mapping.epoch), &[], None, &evidence).await);
                 false
             }
+        };
+        if check.passes {
+            check.until_ms = 0;
         }
+        Ok(())
     }
 
-    /// The target may be the reason for the rollback. If it is down, no device works there.
-    async fn is_absent_from(&self, target: HubNo, device: &DeviceId) -> bool {
+    /// Returns the target of a rollback. It may be the reason for the rollback, and if it is down, no device works there.
+    fn working_target(&self, doubt: Doubt) -> Option<Hub> {
+        let Doubt::Returning { target, .. } = doubt else { return None };
         let snapshot = self.term.directory.newest();
-        let Some(hub) = snapshot.topology().hub(target) else { return true };
-        snapshot.topology().is_offline(hub)
-            || self.health.is_down(hub)
-            || (self.has_twin_budget(hub)
-                && self.read_for_doubt(Some(target), device).await == HubFact::Lacks)
+        let hub = snapshot.topology().hub(target)?;
+        (!snapshot.topology().is_offline(hub) && !self.health.is_down(hub)).then(|| hub.clone())
     }
 
-    /// Reads the device's record, as a migration's poll does. Returns `None` without a scope or leftover budget.
+    /// Reads the device's record, as a migration's poll does. Returns `None` without a scope or budget.
     async fn poll_for_write(&self, device: &DeviceId, epoch: Epoch) -> Option<Finding> {
         let query = self.ids.device_query(VerifyTrigger::Poll, device, epoch).ok()?;
-        self.term.azure.check_registration_budget(&query.scope, Priority::Report(ReportRank::Last)).ok()?;
+        if !self.term.azure.admit_write_poll(&query.scope) {
+            return None;
+        }
         Some(self.verify_for(VerifyTrigger::Poll, device, epoch, DPS_WAIT_MAX).await.finding)
     }
 }
@@ -254,7 +255,7 @@ fn has_dps_credential(snapshot: &Snapshot, mapping: &Mapping) -> bool {
 fn refusal_ttl(check: &mut WriteCheck, now_ms: u64) -> Duration {
     let age = Duration::from_millis(now_ms.saturating_sub(check.doubt.since().0));
     // Apps wait for a device that has just been switched to an empty hub. The usual delays would hide its arrival for seconds.
-    if check.has_twin == Some(false) && age < MOVE_GRACE_PERIOD {
+    if check.has_twin() == Some(false) && age < MOVE_GRACE_PERIOD {
         return ARRIVAL_POLL_MIN.max(age / 10);
     }
     // A sleeper can be connected for only a few seconds, and its app then sends to it.
@@ -262,57 +263,4 @@ fn refusal_ttl(check: &mut WriteCheck, now_ms: u64) -> Duration {
         return LEAVING_TTL;
     }
     check.delays.next_delay()
-}
-
-/// Names the cause and the ways out. An error's metadata keeps 300 bytes, so the advice with the device ID comes last.
-fn describe(snapshot: &Snapshot, device: &DeviceId, mapping: &Mapping, doubt: Doubt) -> String {
-    let name = |hub: Option<HubNo>| {
-        let hub = hub.and_then(|no| snapshot.topology().hub(no));
-        hub.map_or("an unknown hub".to_owned(), |hub| format!("`{}`", hub.name))
-    };
-    let (cause, mut advice) = match doubt {
-        Doubt::Switched { migration, .. } => {
-            let advice = match snapshot.migrations().get(migration) {
-                Some(ended) if ended.head.phase.is_terminal() => ", or remove it if it is scrapped",
-                Some(open) if open.spec.is_source_lost => {
-                    ", or roll back; if the hub is gone for good, complete the evacuation"
-                }
-                _ => ", or roll back",
-            };
-            let cause = format!(
-                "{} has switched lookups, and the device has not been seen there",
-                migration_name(migration)
-            );
-            (cause, format!("wait until it registers{advice}"))
-        }
-        Doubt::Returning { migration, target, .. } => (
-            format!(
-                "{} is rolling back, and the device may use {}",
-                migration_name(migration),
-                name(Some(target))
-            ),
-            "wait until Azure confirms its hub".to_owned(),
-        ),
-        Doubt::Leaving { migration, .. } => (
-            format!("{} is moving the device, which is not connected", migration_name(migration)),
-            snapshot.migrations().get(migration).map_or_else(String::new, |migration| {
-                format!("wait for it, or run {}", migration.accept_advice(RiskKind::QueuedMessages.into()))
-            }),
-        ),
-        Doubt::Marked(mark) => (
-            format!("the device was last seen at {}", name(mark.hub)),
-            format!(
-                "if it does not use that hub, run `berth reconcile resolve --dismiss {}`; if it does, use --adopt",
-                shell::operand(device.as_str())
-            ),
-        ),
-    };
-    if !has_dps_credential(snapshot, mapping) && !matches!(doubt, Doubt::Marked(_)) {
-        advice = "give its scope a credential, so that DPS can confirm it".to_owned();
-    }
-    let payload = if let Doubt::Leaving { .. } = doubt { "message" } else { "write" };
-    format!(
-        "{} could lose the {payload}: {cause}; accept_loss sends it anyway; otherwise {advice}",
-        name(mapping.hub)
-    )
 }

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use berth_core::doubt::Doubt;
 use berth_core::member_check::{Hindrance, MoveState};
 use berth_core::reachability::{Facts, PendingMove};
 use berth_core::reconcile::DriftClass;
@@ -166,7 +167,15 @@ impl Api {
             let is_located = drift.as_ref().is_some_and(|(_, entry)| entry.drift.is_elsewhere());
             if is_located { None } else { snapshot.migrations().stranded_by(snapshot.topology(), &mapping) }
         };
+        let marked_at = match snapshot.doubt(device.as_str(), &mapping) {
+            Some(Doubt::Marked(mark)) => {
+                let hub = mark.hub.and_then(|no| snapshot.topology().hub(no));
+                Some(hub.map_or("an unknown hub".to_owned(), |hub| hub.name.to_string()))
+            }
+            _ => None,
+        };
         Ok(Facts {
+            marked_at,
             operand: shell::operand(device.as_str()),
             status: mapping.status,
             is_retired: mapping.is_retired(),

@@ -171,6 +171,13 @@ fn errors() -> Vec<ApiError> {
             device: text("d"),
             problem: text("unreachable"),
             retry_after: Duration::from_millis(1_200),
+            is_held: false,
+        },
+        ApiError::Unverified {
+            device: text("d"),
+            problem: text("`h.example` could lose the write"),
+            retry_after: Duration::from_millis(1_200),
+            is_held: true,
         },
         ApiError::NotAdopted {
             device: text("d"),

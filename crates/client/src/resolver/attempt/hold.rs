@@ -8,10 +8,9 @@ use berth_proto::v1::OperationKind;
 use tokio::time::{Duration, Instant};
 
 use super::Attempt;
-use crate::resolver::Resolver;
-use crate::resolver::lookup::unverified;
 use crate::resolver::response::{ResolveError, Resolved};
 use crate::resolver::rules::{assignment_delay, is_unanswered};
+use crate::resolver::{Resolver, lookup};
 
 impl Attempt {
     /// Returns true if [`Resolver::hold`] must ask the cluster.
@@ -36,7 +35,11 @@ impl Resolver {
         }
         let kind = if attempt.kind == OperationKind::Message { attempt.kind } else { OperationKind::Write };
         let device_id = &attempt.at.device_id;
-        let mut refusal = unverified(device_id, "its hub is in doubt, and the check has not ended in time");
+        let mut refusal = lookup::refusal(
+            device_id,
+            "the device's hub is in doubt, and the check has not ended in time",
+            true,
+        );
         loop {
             let error = match self.shared.look_up_for_write(device_id, kind, deadline).await {
                 Ok(at) => return Ok(Attempt { at, started: Instant::now(), ..attempt }),

@@ -13,7 +13,7 @@ use berth_reconcile::{DPS_OPERATIONS, Gate, GroupRow, Priority, QUERY_DEVICES_MA
 use parking_lot::Mutex;
 use tokio::sync::{Mutex as AsyncMutex, oneshot};
 
-use crate::member::signs::{HubAnswer, send_query};
+use crate::member::signs::HubAnswer;
 use crate::polls::poll_interval;
 
 /// The longest wait between looks.
@@ -127,9 +127,9 @@ impl HubQueue {
         requests.sort_by_key(|request| Reverse(request.no));
         let devices = requests.iter().flat_map(|request| &request.devices).take(QUERY_DEVICES_MAX);
         // Its turn has come, so it does not compete with the others for the spare budget again.
-        let answer = send_query(term, &hub, &Vec::from_iter(devices), Priority::Urgent).await;
+        let answer = term.azure.device_rows(&hub, &Vec::from_iter(devices), Priority::Urgent).await;
         // A hub that hangs would otherwise cost one timeout for each hundred requests. Dropping them fails them.
-        let HubAnswer::Rows(mut rows) = answer else { return };
+        let Ok(mut rows) = answer else { return };
         for request in requests {
             if rows.is_empty() {
                 self.waiting.lock().push(request);

@@ -310,3 +310,25 @@ fn early_reads_get_one_burst_and_then_their_share() {
     assert_eq!(take_all(0), 50);
     assert_eq!(take_all(60_000), 6);
 }
+
+#[test]
+fn pause_of_twins_doubles_only_while_throttling_repeats() {
+    let (mut budgets, twins) = (Budgets::default(), BudgetKey::HubTwins(HubNo(1)));
+    let pauses =
+        [0, 0, 1_000, 3_000, 7_000, 15_000, 35_000].map(|now_ms| budgets.back_off(twins, None, now_ms));
+    assert_eq!(pauses.map(|pause| pause.as_secs()), [1, 1, 2, 4, 8, 10, 1]);
+    assert_eq!(budgets.back_off(SCOPE, None, 0), THROTTLED_DEFAULT);
+}
+
+proptest! {
+    #[test]
+    fn backlog_leaves_no_surplus_for_unknown_ids(per_minute in 10..20_000u64) {
+        let (mut budgets, rate) = (Budgets::default(), (SCOPE, per_minute));
+        for round_ms in (60_000..70_000).step_by(200) {
+            while budgets.admit_report(rate, ReportRank::Last, 2, round_ms).is_ok() {
+                budgets.take(&[rate], 1, round_ms).unwrap();
+            }
+            prop_assert!(!budgets.has_surplus(rate, 2, round_ms + 200));
+        }
+    }
+}

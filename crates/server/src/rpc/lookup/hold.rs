@@ -22,19 +22,28 @@ impl Api {
             return Ok(());
         }
         // Boxing this rare path keeps the future of every other lookup small.
-        Box::pin(async {
-            if self.reconciler.leader().is_some() {
-                let device = parse_device_id(device)?;
-                return self
-                    .reconciler
-                    .admit_write(&device, Epoch(found.epoch), is_message)
-                    .await
-                    .map_err(without_redirect);
-            }
-            let mapping = peer::Verify { device_id: device.to_owned(), epoch: found.epoch, is_message };
-            let call = Some(peer::forward_request::Call::AdmitWrite(mapping));
-            self.reconciler.forward(peer::ForwardRequest { call }).await.map(drop)
-        })
-        .await
+        let result = Box::pin(self.ask_leader_about_write(device, Epoch(found.epoch), is_message)).await;
+        // The node that fails the call counts it, so that `BerthErrors` subtracts it from the same scrape.
+        match &result {
+            Ok(()) => self.reconciler.metrics.record_doubted_write("passed"),
+            Err(ApiError::Unverified { .. }) => self.reconciler.metrics.record_doubted_write("held"),
+            Err(_) => {}
+        }
+        result
+    }
+
+    async fn ask_leader_about_write(
+        &self,
+        device: &str,
+        epoch: Epoch,
+        is_message: bool,
+    ) -> Result<(), ApiError> {
+        if self.reconciler.leader().is_some() {
+            let device = parse_device_id(device)?;
+            return self.reconciler.admit_write(&device, epoch, is_message).await.map_err(without_redirect);
+        }
+        let mapping = peer::Verify { device_id: device.to_owned(), epoch: epoch.0, is_message };
+        let call = Some(peer::forward_request::Call::AdmitWrite(mapping));
+        self.reconciler.forward(peer::ForwardRequest { call }).await.map(drop)
     }
 }

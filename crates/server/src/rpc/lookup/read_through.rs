@@ -59,6 +59,7 @@ impl Api {
                 device: entry.name,
                 problem: "the leadership changed during the read-through".to_owned(),
                 retry_after: LEADER_CHANGE_RETRY,
+                is_held: false,
             });
         }
         Ok((fresh, entry, None))

@@ -7,8 +7,8 @@ use berth_core::migration::{MemberOutcome, Migration, Phase};
 use berth_core::reconcile::{ASSIGNING_TTL_MS, DPS_LAG_MS, NoHubReason, ObservedRegistration, VerifyTrigger};
 use berth_core::{ChunkNo, DeviceId, EvidenceSource, HubNo, Mapping, MemberEvent, Scope, Timestamp};
 use berth_reconcile::{
-    DPS_OPERATIONS, FailureCause, Finding, GroupRow, Priority, QUERY_DEVICES_MAX, QueryError, QueryResult,
-    RegistrationRow, Term, is_in_transit, millis,
+    DPS_OPERATIONS, FailureCause, Finding, GroupRow, HubRow, Priority, QUERY_DEVICES_MAX, QueryError,
+    QueryResult, RegistrationRow, Term, is_in_transit, millis,
 };
 use berth_store::machine::Snapshot;
 use futures_util::{StreamExt, stream};
@@ -18,7 +18,7 @@ use super::Search;
 use crate::arrivals::uninstructed::Stage;
 use crate::arrivals::uninstructed::ended::LOOK_DELAY_MAX;
 use crate::member::groups::only_hub;
-use crate::member::signs::{HubAnswer, HubRow, query_rows};
+use crate::member::signs::{HubAnswer, query_rows};
 
 const CONCURRENCY_MAX: usize = 4;
 /// At this size a search forgets the signs that it has seen.
