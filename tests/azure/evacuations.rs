@@ -7,6 +7,7 @@ mod guards;
 mod lockouts;
 mod lost_source;
 mod members;
+mod restoration_pace;
 mod returned_hub;
 mod revocations;
 mod status;

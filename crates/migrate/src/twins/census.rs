@@ -6,7 +6,8 @@ use berth_core::migration::{LostSource, MemberOutcome, Phase, RESTORE_WITHIN_MS,
 use berth_core::reconcile::{DPS_LAG_MS, DriftClass};
 use berth_core::risk::{Affected, Risk, RiskKind};
 use berth_core::{
-    ChunkNo, DeviceId, Epoch, Hub, HubNo, Mapping, MigrationNo, Origin, Revision, Status, Timestamp, counted,
+    ChunkNo, DeviceId, Epoch, Hub, HubNo, Mapping, MigrationNo, Origin, Revision, ScopeNo, Status, Timestamp,
+    counted,
 };
 use berth_reconcile::{DriftAspect, QueryError, QueryResult, Term, has_dps};
 use berth_store::machine::{RowDamage, Snapshot};
@@ -34,8 +35,7 @@ pub struct Counts {
 #[derive(Default)]
 pub struct Census {
     pub counts: Counts,
-    /// The members whose twins can be restored now, each with its stored fate.
-    pub due: Vec<(DeviceId, Epoch, Option<TwinFate>)>,
+    pub due: Vec<DueTwin>,
     /// The members that are back at the lost hub with their restored twins.
     pub returned: Vec<DeviceId>,
     /// The members whose old identities must be disabled.
@@ -45,6 +45,14 @@ pub struct Census {
     now_ms: u64,
     /// See [`missing_devices`].
     missing: BTreeSet<DeviceId>,
+}
+
+/// A member whose twin can be restored now.
+pub struct DueTwin {
+    pub device: DeviceId,
+    pub epoch: Epoch,
+    pub stored: Option<TwinFate>,
+    pub scope: Option<ScopeNo>,
 }
 
 pub struct ClosedMember {
@@ -218,7 +226,7 @@ impl Census {
             let has_arrived = is_confirmed || stored.is_some();
             self.counts.due += u64::from(has_arrived && fate == TwinFate::Waits);
             if has_arrived && self.due.len() < LISTED_MAX {
-                self.due.push((device, mapping.epoch, stored));
+                self.due.push(DueTwin { device, epoch: mapping.epoch, stored, scope: mapping.scope });
             }
         }
         Ok(())

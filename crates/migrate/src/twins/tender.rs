@@ -1,15 +1,15 @@
 //! The background task of one lost source. It first disables the old identities of closed members, and then restores twins.
 
-use std::collections::HashSet;
+use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use berth_core::migration::{Migration, TwinFate};
-use berth_core::{BATCH_DEVICES_MAX, Backoff, DeviceId, Epoch, Hub, MarkTwins, Timestamp};
-use berth_reconcile::{Leader, served_scope};
+use berth_core::{BATCH_DEVICES_MAX, Backoff, DeviceId, Hub, MarkTwins, ScopeNo, Timestamp};
+use berth_reconcile::Term;
 use futures_util::{StreamExt, future, stream};
 
-use super::census::{Census, ClosedMember, Closure};
+use super::census::{Census, ClosedMember, Closure, DueTwin};
 use super::old_identity::{OldIdentity, close_old_identity};
 use super::reopening::Reopenings;
 use super::rests::Rests;
@@ -101,7 +101,7 @@ impl Tender {
         }
         self.reopenings.extend(closed.into_keys().filter(|device| !self.report.closed.contains_key(device)));
         self.report.refusal = self.closings.keep(open.iter().map(|member| &member.device));
-        let problem = self.restorations.keep(due.iter().map(|(device, ..)| device));
+        let problem = self.restorations.keep(due.iter().map(|twin| &twin.device));
         self.report.problem = problem.map(|(device, problem)| format!("`{device}`: {problem}"));
         self.report.counts = counts;
         self.twins.reports.lock().insert(self.source, Arc::new(self.report.clone()));
@@ -115,8 +115,8 @@ impl Tender {
             self.closings = Rests::default();
             self.restorations = Rests::default();
             // The mark shows that a device has left its twin, even if it is back before the hub's next probe.
-            let unmarked = due.into_iter().filter(|(.., stored)| stored.is_none());
-            self.mark(TwinFate::Waits, unmarked.map(|(device, ..)| device).collect()).await;
+            let unmarked = due.into_iter().filter(|twin| twin.stored.is_none());
+            self.mark(TwinFate::Waits, unmarked.map(|twin| twin.device).collect()).await;
             return false;
         }
         if leader.term.azure.write_delay().is_some() {
@@ -170,28 +170,29 @@ impl Tender {
         }
     }
 
-    async fn restore(&mut self, mut due: Vec<(DeviceId, Epoch, Option<TwinFate>)>, deadline: Duration) {
+    async fn restore(&mut self, mut due: Vec<DueTwin>, deadline: Duration) {
         let (twins, hub) = (&*self.twins, self.source.1);
-        let clock = &twins.leader.term.clock;
+        let term = &*twins.leader.term;
+        let clock = &term.clock;
         let now = clock.monotonic();
-        self.unpaid = due.iter().filter_map(|(device, ..)| self.unpaid.take(device)).collect();
-        due.retain(|(device, epoch, _)| self.restorations.is_over(device, *epoch, now));
-        let mut denied = Vec::from_iter(due.extract_if(.., |(device, _, stored)| {
-            *stored == Some(TwinFate::Denied) || self.unpaid.contains(device)
-        }));
+        self.unpaid = due.iter().filter_map(|twin| self.unpaid.take(&twin.device)).collect();
+        due.retain(|twin| self.restorations.is_over(&twin.device, twin.epoch, now));
+        let is_denied =
+            |twin: &mut DueTwin| twin.stored == Some(TwinFate::Denied) || self.unpaid.contains(&twin.device);
+        let mut denied = Vec::from_iter(due.extract_if(.., is_denied));
         if !self.denied_until.is_zero() {
             denied.truncate(usize::from(now >= self.denied_until));
         }
-        let attempt = async |(device, epoch, stored): (DeviceId, Epoch, Option<TwinFate>)| {
-            if must_yield(&twins.leader, &device) {
-                return None;
-            }
-            Some((twins.restorer.restore(&device, hub).await, device, epoch, stored))
-        };
-        let in_time = stream::iter(due.into_iter().chain(denied))
-            .take_while(|_| future::ready(clock.monotonic() < deadline));
-        let results: Vec<_> = in_time.map(attempt).buffer_unordered(CONCURRENCY_MAX).collect().await;
-        for (result, device, epoch, stored) in results.into_iter().flatten() {
+        // An evacuation at one DPS instance must not delay the twins of another.
+        let mut by_scope = BTreeMap::<_, Vec<_>>::new();
+        due.into_iter().chain(denied).for_each(|twin| by_scope.entry(twin.scope).or_default().push(twin));
+        let mut queues = stream::SelectAll::new();
+        for (scope, due) in by_scope {
+            queues.push(stream::iter(due).take_while(move |_| wait_for_turn(term, scope, deadline)).boxed());
+        }
+        let attempt = async |twin: DueTwin| (twins.restorer.restore(&twin.device, hub).await, twin);
+        let results: Vec<_> = queues.map(attempt).buffer_unordered(CONCURRENCY_MAX).collect().await;
+        for (result, DueTwin { device, epoch, stored, .. }) in results {
             let was_unpaid = self.unpaid.remove(&device);
             let problem = match result {
                 Ok(Some(fate @ (TwinFate::Denied | TwinFate::NoAccess))) => {
@@ -217,16 +218,20 @@ impl Tender {
     }
 }
 
-/// Returns true while an evacuation needs the budget of the device's DPS instance.
-fn must_yield(leader: &Leader, device: &DeviceId) -> bool {
-    let snapshot = leader.term.directory.newest();
+/// Waits while an evacuation may need the budget of the DPS instance. Returns false at the deadline.
+async fn wait_for_turn(term: &Term, scope: Option<ScopeNo>, deadline: Duration) -> bool {
     let is_evacuating = |migration: &Migration| {
         migration.spec.is_evacuation()
             && !migration.head.phase.is_undone()
             && !migration.pending_hubs().is_empty()
     };
-    let scope =
-        snapshot.device(device).ok().flatten().and_then(|mapping| served_scope(&snapshot, &mapping).ok());
-    snapshot.migrations().open().any(is_evacuating)
-        && scope.is_some_and(|scope| leader.term.azure.dps_gate(scope).is_nearly_spent())
+    let shared = {
+        let snapshot = term.directory.newest();
+        let scope = scope.and_then(|no| snapshot.topology().scope(no));
+        scope.filter(|_| snapshot.migrations().open().any(is_evacuating)).cloned()
+    };
+    match shared {
+        Some(scope) => term.azure.dps_gate(&scope).wait_behind_moves(deadline).await,
+        None => term.clock.monotonic() < deadline,
+    }
 }
