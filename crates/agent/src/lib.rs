@@ -96,7 +96,8 @@ async fn serve_connection(agent: Arc<Agent>, stream: TcpStream, peer: SocketAddr
     let stream = TokioIo::new(slot.usage.track(with_small_reads(stream)));
     let usage = slot.usage.clone();
     let service = hyper::service::service_fn(move |request| {
-        let (agent, usage) = (Arc::clone(&agent), usage.clone());
+        let agent = Arc::clone(&agent);
+        let usage = usage.clone();
         async move {
             let call = usage.begin_call().await;
             Ok::<_, !>(call.until_end_of(routes::serve(agent, peer.ip().to_string(), request).await))

@@ -86,7 +86,9 @@ impl Facts {
             diagnosis.summary += "; its enrollment is disabled, but its hub still admits it";
             diagnosis.next_step = self.revoke_or_reinstate();
         }
-        if let Some(other) = self.marked_at.as_ref().filter(|_| !self.is_half_closed()) {
+        if let Some(other) = &self.marked_at
+            && !self.is_half_closed()
+        {
             diagnosis.summary += &format!("; its writes are held, because it was last seen at {other}");
             diagnosis.next_step += &format!(
                 "; if it does not use {other}, `berth reconcile resolve --dismiss {}` ends the hold; if it does, use --adopt",

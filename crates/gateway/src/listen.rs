@@ -181,7 +181,9 @@ where
     let stream = usage.track(berth_frontend::buffers::with_small_reads(stream));
     let service = service_fn(move |request| {
         service_state.has_active_call.store(true, Ordering::Relaxed);
-        let (response, state, usage) = (handler(request), Arc::clone(&service_state), usage.clone());
+        let response = handler(request);
+        let state = Arc::clone(&service_state);
+        let usage = usage.clone();
         async move {
             let call = usage.begin_call().await;
             let mut response = response.await;

@@ -225,13 +225,12 @@ async fn wait_for_turn(term: &Term, scope: Option<ScopeNo>, deadline: Duration) 
             && !migration.head.phase.is_undone()
             && !migration.pending_hubs().is_empty()
     };
-    let shared = {
-        let snapshot = term.directory.newest();
-        let scope = scope.and_then(|no| snapshot.topology().scope(no));
-        scope.filter(|_| snapshot.migrations().open().any(is_evacuating)).cloned()
-    };
-    match shared {
-        Some(scope) => term.azure.dps_gate(&scope).wait_behind_moves(deadline).await,
-        None => term.clock.monotonic() < deadline,
+    let snapshot = term.directory.newest();
+    let has_evacuation = snapshot.migrations().open().any(is_evacuating);
+    let scope = scope.and_then(|no| snapshot.topology().scope(no)).cloned();
+    drop(snapshot);
+    match scope {
+        Some(scope) if has_evacuation => term.azure.dps_gate(&scope).wait_behind_moves(deadline).await,
+        _ => term.clock.monotonic() < deadline,
     }
 }

@@ -385,7 +385,7 @@ impl Budgets {
 
     /// Returns true if `operations` can be paid from budget that even the backlog leaves unused.
     ///
-    /// A budget that is too small to tell the two apart has none. A flood of unknown IDs would take each token first.
+    /// A very small budget never has a surplus. Otherwise a flood of unknown IDs would take each token before the backlog.
     pub fn has_surplus(&self, (key, per_minute): Rate, operations: u64, now_ms: u64) -> bool {
         let capacity = key.refill_rate(per_minute, BURST_MS).capacity();
         let lead = (per_minute * BACKLOG_LEAD_MS).div_ceil(60_000);

@@ -77,8 +77,10 @@ impl Verifier {
             }
             // The check charges the registry only after DPS has answered, so a lane starts one in each round.
             Work::DeferredEvent(trigger) => {
-                let source =
-                    mapping.member.map(|member| member.source).filter(|_| trigger.reads_assigned_hub());
+                let source = match mapping.member {
+                    Some(member) if trigger.reads_assigned_hub() => Some(member.source),
+                    _ => None,
+                };
                 if self.has_registry_budget(mapping.hub)
                     && self.has_registry_budget(source)
                     && self.has_budget_for_repeat(&device, &mapping, trigger)
