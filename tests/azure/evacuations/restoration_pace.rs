@@ -44,15 +44,15 @@ async fn restoration_uses_the_budget_that_the_evacuation_leaves() {
 }
 
 #[apply(simulated!)]
-async fn restoration_leaves_room_for_the_write_to_a_device_that_shows_no_activity() {
+async fn held_write_reads_dps_during_a_restoration() {
     let bed = restoring().await;
-    let device_id = units(1).remove(0);
-    bed.register_at(&device_id, B).await;
-    sleep(Duration::from_secs(3)).await;
-    assert_eq!(bed.json(&format!("lookup {device_id}")).await["doubt"], "SWITCHED");
+    sleep(Duration::from_secs(5)).await;
     let writes = bed.count_calls(TWIN_WRITE);
-    let request = FollowRequest { device_id, ..Default::default() };
-    FollowServiceClient::new(bed.node.channel()).follow(request).await.unwrap();
+    // An IoT Edge device shows no activity, so only this read can let its write pass.
+    let reads = bed.count_calls("dps.registration.get");
+    let request = FollowRequest { device_id: units(1).remove(0), ..Default::default() };
+    FollowServiceClient::new(bed.node.channel()).follow(request).await.unwrap_err();
+    assert_eq!(bed.count_calls("dps.registration.get"), reads + 1);
     sleep(Duration::from_secs(2)).await;
     assert!(bed.count_calls(TWIN_WRITE) > writes + 10, "the restoration has ended too early for this test");
     bed.stop().await;

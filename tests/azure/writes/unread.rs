@@ -107,6 +107,8 @@ async fn no_sender_waits_for_a_hub_that_stays_down() {
 async fn brief_outage_of_the_target_lets_no_write_of_a_rollback_pass() {
     let bed = rolling_back().await;
     bed.create_identities(&units(1), B).await;
+    // The rollback probes its hubs when it begins.
+    sleep(5 * SECOND).await;
     bed.set_outage(B, true).await;
     refusal(&bed, ID, Write).await.unwrap();
     sleep(SECOND).await;
