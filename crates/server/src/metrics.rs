@@ -65,7 +65,6 @@ impl Metrics {
         metrics.reconcile.record_azure_call("example", "example");
         metrics.reconcile.set_budget_left("example", 0);
         metrics.reconcile.record_ignored_listing("example");
-        metrics.reconcile.record_doubted_write("example");
         metrics.reconcile.record_sweep("example", 0);
         metrics.reconcile.sample(0);
         metrics.reconcile.set_drift(&std::collections::BTreeMap::new());

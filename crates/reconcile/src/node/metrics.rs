@@ -25,7 +25,7 @@ metrics_struct! {
         remembered: Counter => "reconcile_remembered", "Reports answered from a cached verification";
         answered_for_leader: Counter => "reconcile_answered_for_leader",
             "Reports that a follower answered because the leader's Azure budget was exhausted";
-        doubted_writes: Family<Labels<1>, Counter>
+        doubted_writes: Family<Labels<1>, Counter> = counters_from_zero(&["passed", "held"])
             => "doubted_writes", "Requests for a write or a message to a mapping in doubt, which the leader passed or held";
         drift: Family<Labels<1>, Gauge> => "reconcile_drift", "Devices with known drift (leader only)";
         unreachable: Gauge => "unreachable_devices",
@@ -41,6 +41,15 @@ metrics_struct! {
         /// End of the last complete sweep of each target, in Unix milliseconds.
         swept_ms: Mutex<BTreeMap<String, u64>>;
     }
+}
+
+/// `rate()` misses the increase with which a series first appears.
+fn counters_from_zero(outcomes: &[&'static str]) -> Family<Labels<1>, Counter> {
+    let family = Family::<Labels<1>, Counter>::default();
+    for outcome in outcomes {
+        drop(family.get_or_create(&[("outcome", *outcome)]));
+    }
+    family
 }
 
 impl ReconcileMetrics {
