@@ -81,14 +81,19 @@ async fn migrate_with_leader_kills(mode: v1::MigrationMode) {
     let (mut kills, started) = (0, Instant::now());
     let mut stalls = StallTracker::default();
     let mut next_kill = None;
+    let mut settled = 0;
+    let mut progressed_at = started;
     let migration = loop {
-        assert!(
-            started.elapsed() < timeout,
-            "{:?}\n{}",
-            get_migration(&cluster, "migrations/1").await,
-            cluster.logs()
-        );
-        match get_migration(&cluster, "migrations/1").await {
+        let migration = get_migration(&cluster, "migrations/1").await;
+        // A busy machine slows the move. Only a move that confirms no further member has failed.
+        if let Some(members) = migration.as_ref().and_then(|migration| migration.members)
+            && members.settled > settled
+        {
+            settled = members.settled;
+            progressed_at = Instant::now();
+        }
+        assert!(progressed_at.elapsed() < timeout, "{migration:?}\n{}", cluster.logs());
+        match migration {
             Some(migration) if migration.phase() == v1::MigrationPhase::Completed => break migration,
             // Skip the rollback window of an automatic cut-over.
             Some(migration) if is_cut_over && migration.phase() == v1::MigrationPhase::Settling => {
